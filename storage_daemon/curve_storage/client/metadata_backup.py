@@ -31,22 +31,18 @@ async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
     file.flush()
 
 
-async def load(
-    mds: MdsClient, pairs: Mapping[str, bytes], *, force: bool = False, skip_unreachable: bool = False
-) -> None:
+async def load(mds: MdsClient, pairs: Mapping[str, bytes], *, force: bool = False) -> None:
     """Upload a backup's etcd key-value `pairs` to the MDS and start a restore, which the MDS completes on its own.
 
     The pairs replace the cluster's records in etcd. Pass none if etcd itself has already been restored from the backup.
     `force` replaces the metadata even if it appears to be up to date. The MDS then recovers what is newer than the
-    backup from the copysets, and with `skip_unreachable` does not wait for those that do not respond.
+    backup from the copysets.
 
     Raises:
         FailedPrecondition, Corruption, InvalidArgument: The restore was rejected, and nothing was changed.
         Unavailable, Aborted: The restore should be retried.
     """
-    request = pb.RestoreRequest(
-        id=secrets.randbits(64), pairs=len(pairs), force=force, skip_unreachable=skip_unreachable
-    )
+    request = pb.RestoreRequest(id=secrets.randbits(64), pairs=len(pairs), force=force)
     for attempts_left in reversed(range(_MAX_ATTEMPTS)):
         for part in split_pairs(pairs, _BYTES_PER_REQUEST):
             staged = [pb.Pair(key=key, value=value) for key, value in part.items()]

@@ -34,7 +34,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.master_keys import encrypted_volumes
-from curve_storage.mds.state import key_records, restore_findings
+from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -73,11 +73,8 @@ class KeyRotation:
         rewrapped: list[EntryRecord] = []
         async for volumes in batches(chosen, _CONCURRENCY):
             rewrapped += filter(None, await gather_all([self._rewrap(volume) for volume in volumes]))
-        # Steps 3 and 4 wait while a restore of the metadata has skipped unreachable copysets. Those may have chunks of
-        # any volume, and with them the old record.
-        if not restore_findings.has_skipped(tables):
-            async for entries in batches(await self._replace_copies(rewrapped), _CONCURRENCY):
-                await gather_all([self._finish(entry) for entry in entries])
+        async for entries in batches(await self._replace_copies(rewrapped), _CONCURRENCY):
+            await gather_all([self._finish(entry) for entry in entries])
 
     async def record_active_key(self) -> None:
         """Store which master key is active, so that a leader with an outdated keyring encrypts nothing new.

@@ -218,7 +218,6 @@ class LeaderTerm:
             caller,
             self.version_guard,
             self.namespace,
-            self.allocations,
             wait_for_leadership,
         )
         self.surveyor = CopysetSurveyor(self.context, lambda: bool(self.restore.status), self.pool_growth.is_starting)

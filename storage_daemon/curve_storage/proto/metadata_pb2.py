@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from curve_storage.proto import filesystems_pb2 as curve__storage_dot_proto_dot_filesystems__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"curve_storage/proto/metadata.proto\x12\x11\x63urve.metadata.v1\x1a%curve_storage/proto/filesystems.proto\"\x07\n\x05\x45mpty\"+\n\rBackupRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"\x1b\n\x0b\x42\x61\x63kupPiece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"\"\n\x04Pair\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"B\n\x0cStageRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12&\n\x05pairs\x18\x02 \x03(\x0b\x32\x17.curve.metadata.v1.Pair\"T\n\x0eRestoreRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12\r\n\x05pairs\x18\x02 \x01(\x04\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\x12\x18\n\x10skip_unreachable\x18\x04 \x01(\x08\"4\n\x07\x46inding\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\x04\x12\x0f\n\x07message\x18\x03 \x01(\t\"m\n\x05State\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\trestoring\x18\x02 \x01(\t\x12\x13\n\x0brestored_ms\x18\x03 \x01(\x04\x12,\n\x08\x66indings\x18\x04 \x03(\x0b\x32\x1a.curve.metadata.v1.Finding\"*\n\rAcceptRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\t\"\xd5\x01\n\x0c\x41\x64optRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05store\x18\x03 \x01(\t\x12\x0e\n\x06prefix\x18\x04 \x01(\t\x12H\n\rstore_options\x18\x05 \x03(\x0b\x32\x31.curve.metadata.v1.AdoptRequest.StoreOptionsEntry\x12\r\n\x05trial\x18\x06 \x01(\x08\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\xba\x03\n\x08Metadata\x12J\n\x06\x42\x61\x63kup\x12 .curve.metadata.v1.BackupRequest\x1a\x1e.curve.metadata.v1.BackupPiece\x12\x42\n\x05Stage\x12\x1f.curve.metadata.v1.StageRequest\x1a\x18.curve.metadata.v1.Empty\x12\x46\n\x07Restore\x12!.curve.metadata.v1.RestoreRequest\x1a\x18.curve.metadata.v1.Empty\x12>\n\x08GetState\x12\x18.curve.metadata.v1.Empty\x1a\x18.curve.metadata.v1.State\x12\x44\n\x06\x41\x63\x63\x65pt\x12 .curve.metadata.v1.AcceptRequest\x1a\x18.curve.metadata.v1.Empty\x12P\n\x0f\x41\x64optFilesystem\x12\x1f.curve.metadata.v1.AdoptRequest\x1a\x1c.curve.filesystems.v1.Accessb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"curve_storage/proto/metadata.proto\x12\x11\x63urve.metadata.v1\x1a%curve_storage/proto/filesystems.proto\"\x07\n\x05\x45mpty\"+\n\rBackupRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"\x1b\n\x0b\x42\x61\x63kupPiece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"\"\n\x04Pair\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"B\n\x0cStageRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12&\n\x05pairs\x18\x02 \x03(\x0b\x32\x17.curve.metadata.v1.Pair\":\n\x0eRestoreRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12\r\n\x05pairs\x18\x02 \x01(\x04\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"4\n\x07\x46inding\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\x04\x12\x0f\n\x07message\x18\x03 \x01(\t\"m\n\x05State\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\trestoring\x18\x02 \x01(\t\x12\x13\n\x0brestored_ms\x18\x03 \x01(\x04\x12,\n\x08\x66indings\x18\x04 \x03(\x0b\x32\x1a.curve.metadata.v1.Finding\"*\n\rAcceptRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\t\"\xd5\x01\n\x0c\x41\x64optRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05store\x18\x03 \x01(\t\x12\x0e\n\x06prefix\x18\x04 \x01(\t\x12H\n\rstore_options\x18\x05 \x03(\x0b\x32\x31.curve.metadata.v1.AdoptRequest.StoreOptionsEntry\x12\r\n\x05trial\x18\x06 \x01(\x08\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\xba\x03\n\x08Metadata\x12J\n\x06\x42\x61\x63kup\x12 .curve.metadata.v1.BackupRequest\x1a\x1e.curve.metadata.v1.BackupPiece\x12\x42\n\x05Stage\x12\x1f.curve.metadata.v1.StageRequest\x1a\x18.curve.metadata.v1.Empty\x12\x46\n\x07Restore\x12!.curve.metadata.v1.RestoreRequest\x1a\x18.curve.metadata.v1.Empty\x12>\n\x08GetState\x12\x18.curve.metadata.v1.Empty\x1a\x18.curve.metadata.v1.State\x12\x44\n\x06\x41\x63\x63\x65pt\x12 .curve.metadata.v1.AcceptRequest\x1a\x18.curve.metadata.v1.Empty\x12P\n\x0f\x41\x64optFilesystem\x12\x1f.curve.metadata.v1.AdoptRequest\x1a\x1c.curve.filesystems.v1.Accessb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,17 +45,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STAGEREQUEST']._serialized_start=215
   _globals['_STAGEREQUEST']._serialized_end=281
   _globals['_RESTOREREQUEST']._serialized_start=283
-  _globals['_RESTOREREQUEST']._serialized_end=367
-  _globals['_FINDING']._serialized_start=369
-  _globals['_FINDING']._serialized_end=421
-  _globals['_STATE']._serialized_start=423
-  _globals['_STATE']._serialized_end=532
-  _globals['_ACCEPTREQUEST']._serialized_start=534
-  _globals['_ACCEPTREQUEST']._serialized_end=576
-  _globals['_ADOPTREQUEST']._serialized_start=579
-  _globals['_ADOPTREQUEST']._serialized_end=792
-  _globals['_ADOPTREQUEST_STOREOPTIONSENTRY']._serialized_start=741
-  _globals['_ADOPTREQUEST_STOREOPTIONSENTRY']._serialized_end=792
-  _globals['_METADATA']._serialized_start=795
-  _globals['_METADATA']._serialized_end=1237
+  _globals['_RESTOREREQUEST']._serialized_end=341
+  _globals['_FINDING']._serialized_start=343
+  _globals['_FINDING']._serialized_end=395
+  _globals['_STATE']._serialized_start=397
+  _globals['_STATE']._serialized_end=506
+  _globals['_ACCEPTREQUEST']._serialized_start=508
+  _globals['_ACCEPTREQUEST']._serialized_end=550
+  _globals['_ADOPTREQUEST']._serialized_start=553
+  _globals['_ADOPTREQUEST']._serialized_end=766
+  _globals['_ADOPTREQUEST_STOREOPTIONSENTRY']._serialized_start=715
+  _globals['_ADOPTREQUEST_STOREOPTIONSENTRY']._serialized_end=766
+  _globals['_METADATA']._serialized_start=769
+  _globals['_METADATA']._serialized_end=1211
 # @@protoc_insertion_point(module_scope)

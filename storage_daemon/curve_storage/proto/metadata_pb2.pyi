@@ -132,25 +132,21 @@ class RestoreRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     PAIRS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
-    SKIP_UNREACHABLE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     pairs: _builtins.int
     """The number of staged pairs. 0 restores from the records already in etcd."""
     force: _builtins.bool
     """Replace the metadata even if it appears to be up to date."""
-    skip_unreachable: _builtins.bool
-    """Do not wait for copysets that do not respond."""
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         pairs: _builtins.int = ...,
         force: _builtins.bool = ...,
-        skip_unreachable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "pairs", b"pairs", "skip_unreachable", b"skip_unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "pairs", b"pairs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

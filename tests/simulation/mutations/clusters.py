@@ -105,7 +105,7 @@ def etcd_rollback_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A restore does not look for segments that the backup lacks", CLUSTERS, "restores")
 def restore_skips_segment_discovery(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survey, "_has_usable_record", lambda tables, part, unanswered: True)
+    patch.setattr(survey, "_has_usable_record", lambda tables, part: True)
 
 
 @mutation("A copyset without a majority pins the WAL that all other copysets share", CLUSTERS, "lost majority")

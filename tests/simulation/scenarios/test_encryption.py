@@ -33,7 +33,7 @@ from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.scenarios import test_shared_volumes as shared
 from tests.simulation.scenarios.test_instant_restore import paused_restore
-from tests.simulation.scenarios.test_metadata_restores import give_up, unreachable
+from tests.simulation.scenarios.test_metadata_restores import destroyed, give_up, unreachable
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -242,7 +242,7 @@ def test_volume_keeps_its_key_when_the_copysets_with_its_facts_are_given_up(case
             backup = admin.back_up_metadata()
         if case.startswith("rotated"):
             await replace_key(admin)
-        with unreachable(*homes):
+        with destroyed(*homes):
             await give_up(admin, backup)
             reader = await admin.open(admin.tables.path(admin.tables.entries[volume]), read_only=True)
             assert await reader.read(0, 2 * BLOCK_SIZE) == b"a" * BLOCK_SIZE + b"b" * BLOCK_SIZE
@@ -265,7 +265,7 @@ async def test_old_key_is_needed_while_a_copyset_with_data_is_down(admin: Admini
         assert await needed() == ["k1", "k2"]
     assert await needed() == ["k2"]
     await set_keyring(admin, Keyring("k2", {"k2": admin.world.master_keys.keys["k2"]}))
-    with unreachable(*homes):
+    with destroyed(*homes):
         await give_up(admin, backup)
         reader = await admin.open(f"/lost+found/{volume}", read_only=True)
         assert await reader.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE

@@ -223,7 +223,7 @@ def test_restore_of_the_metadata_continues_when_the_disk_is_declared_lost(is_rep
             advice = "If they are permanently lost: curve rescue"
             await admin.until("it waits", lambda: advice in admin.world.term().restore.status)
             await admin.give_up_disk()
-        assert "copysets_skipped" in await asyncio.wait_for(restore, 30)
+        assert "data_missing" in await asyncio.wait_for(restore, 30)
         await device.write(0, bytes(BLOCK_SIZE))
         if is_replaced:
             await admin.expect({"/local": "x..."})

@@ -286,7 +286,7 @@ def test_restore_of_the_metadata_keeps_the_loss_and_its_acceptance(is_backup_lat
             expected["/copy"] = "ijkl"
         findings = await asyncio.wait_for(admin.restore_metadata(backup), 60)
         # Nothing tells which segments the lost copyset got after an earlier backup.
-        assert ("copysets_skipped" in findings) != is_backup_later
+        assert ("data_missing" in findings) != is_backup_later
         await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         await admin.until_reasons("data_lost")
         await admin.expect(expected)
@@ -304,10 +304,13 @@ def test_restore_of_metadata_from_before_a_lost_copyset_existed_keeps_the_rest_a
         await retry_until_ready(lambda: metadata_backup.load(admin.mds, blank[0], force=True))
         await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
         await asyncio.sleep(5)
-        # The findings advise a second restore.
         findings = await asyncio.wait_for(admin.restore_metadata(admin.back_up_metadata()), 60)
+        assert "data_missing" in findings
+        await admin.until_reasons("data_lost")
+        await admin.expect({"/v": admin.damaged("abcd")})
+        await admin.until("it has a successor", lambda: all(e.successor for e in admin.tables.lost_copysets.values()))
+        await admin.accept("/v")
         await admin.expect({"/v": admin.damaged("abcd", ".")})
-        assert "data_skipped" in findings
 
     class EarlyBackup(LossAdministrator):
         async def prepare(self) -> None:
@@ -398,13 +401,73 @@ def test_restore_of_metadata_from_before_an_unfinished_rescue_keeps_the_data_of_
 
 
 @pytest.mark.slow
+def test_restore_waits_for_the_heartbeat_of_a_survivor_that_alone_remembers_the_loss() -> None:
+    report = HeartbeatHandler.report
+
+    async def scenario(admin: LossAdministrator) -> None:
+        async def delay(handler: Any, chunkserver: int, *args: Any, **kwargs: Any) -> Any:
+            context = handler._context
+            if chunkserver != case.survivor.host.member_id:
+                kwargs["beat"] = replace(kwargs["beat"], lost=frozenset(context.tables.lost))
+            elif context.clock.monotonic() < context.monitor.started + context.config.heartbeat.grace + 5:
+                kwargs["beat"] = replace(kwargs["beat"], lost=frozenset())
+                kwargs["replicas"] = [(key, replace(each, leader=False)) for key, each in kwargs["replicas"]]
+            return await report(handler, chunkserver, *args, **kwargs)
+
+        case = MissedAllocation(admin)
+        await case.prepare()
+        with patch.object(VolumeRescue, "_is_available", return_value=False):
+            await case.rescue()
+            with patch.object(HeartbeatHandler, "report", delay):
+                await admin.restore_metadata(case.backup)
+        await case.check()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["pool deleted", "pool deleted and disks removed"])
+def test_restore_gets_past_disks_and_pools_that_were_removed_after_the_backup(change: str) -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await admin.create("/v", "abcd")
+        machines = [StorageMachine(world, number + 4, pool="other") for number in range(3)]
+        for machine in machines:
+            world.chunkservers.append(machine)
+            world.scheduler.later(0.01, machine.process.start)
+        await admin.until("all disks have registered", lambda: all(each.serving for each in machines))
+        ids = [each.host.member_id for each in machines]
+        await asyncio.sleep(2)
+        await admin.call(admin.mds.topology.CreatePool, pb.CreatePoolRequest(name="other", copysets=1))
+        await admin.until("all replicas exist", lambda: not admin.tables.unestablished)
+        backup = admin.back_up_metadata()
+        await admin.call(admin.mds.topology.DeletePool, pb.DeletePoolRequest(name="other"))
+        await asyncio.sleep(15)
+        if change != "pool deleted":
+            for machine in machines:
+                world.kill(machine.process, power=True)
+        restore = asyncio.ensure_future(admin.restore_metadata(backup))
+        if change != "pool deleted":
+            await admin.until("the restore waits", lambda: "curve rescue" in admin.world.term().restore.status)
+            await declare_lost(admin, ids)
+        await asyncio.wait_for(restore, 60)
+        await admin.call(admin.mds.topology.DeletePool, pb.DeletePoolRequest(name="other"))
+        await admin.until_reasons()
+        await admin.expect({"/v": "abcd"})
+
+    world = World(5)
+    world.storm = False
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
+    run_to_end(LossAdministrator(world, scenario), simulated(world))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("contents", ["a...", "...."], ids=["used", "blank"])
-def test_rescue_between_a_restore_that_skips_and_its_repetition_keeps_intact_data(contents: str) -> None:
+def test_rescue_during_a_restore_and_a_second_restore_keep_intact_data(contents: str) -> None:
     async def scenario(admin: LossAdministrator) -> None:
         case = MissedAllocation(admin)
         await case.prepare(contents)
-        await retry_until_ready(lambda: metadata_backup.load(admin.mds, case.backup, force=True, skip_unreachable=True))
-        await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
+        await retry_until_ready(lambda: metadata_backup.load(admin.mds, case.backup, force=True))
+        await admin.until("the restore waits", lambda: "inventory" in admin.world.term().restore.status)
         await case.rescue()
         await asyncio.sleep(5)
         await admin.restore_metadata(admin.back_up_metadata())
@@ -414,25 +477,27 @@ def test_rescue_between_a_restore_that_skips_and_its_repetition_keeps_intact_dat
 
 
 @pytest.mark.slow
-def test_repair_does_not_replace_the_chunks_of_a_skipped_copyset() -> None:
+def test_restore_after_a_rescue_waits_for_a_copyset_that_is_only_down() -> None:
     async def scenario(admin: LossAdministrator) -> None:
         world = admin.world
         await admin.create("/v", "a...")
         await asyncio.sleep(1)
         backup = admin.back_up_metadata()
-        skipped, rescued = sorted(admin.tables.copysets)
+        silent, rescued = sorted(admin.tables.copysets)
         offset = await write_outside(admin, rescued)
         machines = {each.host.member_id: each for each in world.chunkservers}
-        down, lost = admin.tables.copysets[skipped].members, admin.tables.copysets[rescued].members[1:]
+        down, lost = admin.tables.copysets[silent].members, admin.tables.copysets[rescued].members[1:]
         for member in (*down, *lost):
             world.kill(machines[member].process, power=True)
         await asyncio.sleep(5)
         await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=map(str, lost)))
         await admin.until("the survivor has taken over", lambda: admin.tables.copysets[rescued].epoch > EPOCH_JUMP)
-        await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True, skip_unreachable=True))
-        await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
+        await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True))
+        await asyncio.sleep(20)
+        assert "curve rescue" in admin.world.term().restore.status
         for member in down:
             world.scheduler.later(0.01, machines[member].process.start)
+        await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
         entries = admin.tables.entries
         await admin.until("the repair ends", lambda: any(e.rescued_ms and not e.needs_repair for e in entries.values()))
         await admin.restore_metadata(admin.back_up_metadata())

@@ -1,11 +1,11 @@
-"""Test restores of the metadata that skip a copyset, and restores after random operations that may be interrupted."""
+"""Test restores of the metadata that lose a copyset, and restores after random operations that may be interrupted."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -14,7 +14,9 @@ from curve_storage.block.chunkserver.copyset import writer_table
 from curve_storage.client import metadata_backup
 from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.state.records import CopysetRecord
+from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.view.reports import ClusterMonitor
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.proto import mds_pb2, metadata_pb2
@@ -25,7 +27,7 @@ from tests.simulation.scenarios.test_snapshot_operations import Steps, read_ever
 
 pytestmark = pytest.mark.timeout(600)
 
-# ---- Skipped copysets
+# ---- Lost copysets
 
 
 @contextmanager
@@ -35,7 +37,7 @@ def unreachable(*keys: tuple[int, int]) -> Iterator[None]:
     is_available = ClusterMonitor.is_available
 
     async def refuse(caller: CopysetCaller, key: Any, *more: Any) -> bytes:
-        if key in keys:
+        if key in keys and not caller._locate(key).is_given_up:
             raise Unavailable("no quorum")
         return await call(caller, key, *more)
 
@@ -48,13 +50,30 @@ def unreachable(*keys: tuple[int, int]) -> Iterator[None]:
         yield
 
 
-async def restore_skipping(admin: Administrator, backup: dict[str, bytes]) -> dict[str, str]:
-    """Restore with `--skip-unreachable`, and return the message of each kind of finding without accepting it."""
-    await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True, skip_unreachable=True))
+@contextmanager
+def destroyed(*keys: tuple[int, int]) -> Iterator[None]:
+    """Hide copysets, and give them up whenever a restore waits for them.
+
+    That is what `curve rescue` does if all their disks are lost. Here the disks stay, because other copysets use them.
+    """
+    wait_for = RestoreProcedure._wait_for
+
+    async def rescue(procedure: RestoreProcedure, copysets: Any) -> None:
+        await lost_copysets.give_up(procedure._context, procedure._context.tables.copysets.keys() & set(keys))
+        await wait_for(procedure, copysets)
+
+    with unreachable(*keys), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RestoreProcedure, "_wait_for", rescue)
+        yield
+
+
+async def restore_without_accepting(admin: Administrator, backup: dict[str, bytes]) -> set[str]:
+    """Restore a backup, and return the kinds of its findings."""
+    await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True))
     while (state := await admin.call(admin.mds.metadata.GetState, metadata_pb2.Empty())).restoring:
         await asyncio.sleep(0.5)
     await asyncio.sleep(5)
-    return {each.kind: each.message for each in state.findings}
+    return {each.kind for each in state.findings}
 
 
 def copyset_of_second_chunk(admin: Administrator) -> tuple[int, int]:
@@ -62,121 +81,93 @@ def copyset_of_second_chunk(admin: Administrator) -> tuple[int, int]:
     return segments[0].pool, segments[0].copyset_ids()[1]
 
 
-@pytest.mark.parametrize("second", ["in place", "the same backup", "skips again"])
-def test_skipped_data_is_never_read_as_zeros_and_returns_with_its_copyset(second: str) -> None:
+async def give_up(admin: Administrator, backup: dict[str, bytes]) -> None:
+    """Restore a backup, and accept all that is lost."""
+    await admin.restore_metadata(backup)
+    lost = admin.tables.lost_copysets
+    await admin.until("the lost copysets have successors", lambda: all(each.successor for each in lost.values()))
+    await admin.settle()
+    for volume in sorted(admin.tables.segments):
+        await admin.call(admin.mds.topology.AcceptLoss, mds_pb2.VolumeRef(id=volume))
+
+
+@pytest.mark.parametrize("second", ["none", "in place", "the same backup"])
+def test_data_that_the_backup_lacks_is_not_read_as_zeros_until_its_loss_is_accepted(second: str) -> None:
     async def scenario(admin: Administrator) -> None:
         backup = admin.back_up_metadata()
         await admin.create("/v", "aaa.")
         volume = (await admin.snapshot("/v@s")).volume_id
         await admin.write("/v", "bbb.")
-        with unreachable(copyset_of_second_chunk(admin)):
-            findings = await restore_skipping(admin, backup)
-            if second == "skips again":
-                await restore_skipping(admin, {})
-                findings = await restore_skipping(admin, backup)
-            with pytest.raises(Unavailable, match="skipped"):
-                admin.world.term().segments.get(volume, CHUNK_SIZE)
+        with destroyed(copyset_of_second_chunk(admin)):
+            findings = await restore_without_accepting(admin, backup)
+            if second != "none":
+                findings = await restore_without_accepting(admin, {} if second == "in place" else backup)
+            assert findings == {"data_missing"}
+            with pytest.raises(Unavailable, match="lost disks"):
+                admin.world.term().segments.get(volume, GiB)
             for start in (
                 lambda: admin.read("/v@s"),
                 lambda: admin.snapshot("/v@t"),
                 lambda: admin.clone("/v@s", "/c"),
                 lambda: admin.rollback("/v@s"),
             ):
-                with pytest.raises(FailedPrecondition, match="skipped"):
+                with pytest.raises(FailedPrecondition, match="lost disks"):
                     await start()
-            assert "/v" in findings["data_skipped"]
-        assert not await admin.restore_metadata(backup if second == "the same backup" else {})
-        await admin.settle()
-        await admin.expect({"/v": "bbb.", "/v@s": "aaa."})
-        await admin.check_nothing_leaks()
+            await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+            assert copyset_of_second_chunk(admin) in admin.tables.lost_copysets
+            assert "/v" in {each.code: each.message for each in admin.world.term().health.evaluate()}["data_lost"]
+            await give_up(admin, {})
+            await admin.expect({"/v": "bb..", "/v@s": "aa.."})
 
     run_scenario(scenario)
 
 
-async def give_up(admin: Administrator, backup: dict[str, bytes]) -> None:
-    await restore_skipping(admin, backup)
-    await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
-
-
 @pytest.mark.parametrize("has_segment", [False, True], ids=["backup without the segment", "backup with the segment"])
 @pytest.mark.parametrize("lost", [1, 2])
-def test_copyset_that_returns_after_its_data_was_given_up_changes_nothing(lost: int, has_segment: bool) -> None:
+def test_later_restore_keeps_the_chunks_that_have_replaced_lost_ones(lost: int, has_segment: bool) -> None:
     async def scenario(admin: Administrator) -> None:
         before = admin.back_up_metadata()
         await admin.create("/v", "aaa.")
         after = admin.back_up_metadata()
         is_second = copyset_of_second_chunk(admin) == (1, lost)
-        with unreachable((1, lost)):
+        with destroyed((1, lost)):
             await give_up(admin, before)
-        for contents in ("aa.." if is_second else "..a.", "bbb."):
-            await admin.restore_metadata(after if has_segment else before)
-            await admin.expect({"/v": contents})
-            await admin.write("/v", "bbb.")
+            for contents in ("aa.." if is_second else "..a.", "bbb."):
+                await admin.restore_metadata(after if has_segment else before)
+                await admin.expect({"/v": contents})
+                await admin.write("/v", "bbb.")
 
     run_scenario(scenario)
 
 
 @pytest.mark.parametrize("first", [1, 2])
-def test_latest_writes_survive_when_two_copysets_are_given_up_in_turn_and_return(first: int) -> None:
+def test_latest_writes_survive_when_two_copysets_are_lost_in_turn(first: int) -> None:
     async def scenario(admin: Administrator) -> None:
         backups = [admin.back_up_metadata()]
         await admin.create("/v", "aaa.")
-        for lost, contents in ((first, "bbb."), (3 - first, "ccc."), (first, "ddd.")):
-            backups.append(admin.back_up_metadata())
-            with unreachable((1, lost)):
+        with ExitStack() as losses:
+            for lost, contents in ((first, "bbb."), (3 - first, "ccc.")):
+                backups.append(admin.back_up_metadata())
+                losses.enter_context(destroyed((1, lost)))
                 await give_up(admin, backups[0])
                 await admin.write("/v", contents)
-            for backup in backups:
-                await admin.restore_metadata(backup)
-                await admin.expect({"/v": contents})
+                await admin.settle()
+                for backup in backups:
+                    await admin.restore_metadata(backup)
+                    await admin.expect({"/v": contents})
 
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("whole_segment", [False, True])
-def test_latest_writes_survive_although_only_a_skipped_copyset_knew_the_highest_serial(whole_segment: bool) -> None:
-    async def scenario(admin: Administrator) -> None:
-        backup = admin.back_up_metadata()
-        etcd = admin.world.etcd.backup()
-        await admin.create("/v", "...." if whole_segment else "aaa.")
-        for _ in range(3):
-            await admin.restore_metadata({})
-        with unreachable((1, 1)):
-            if not whole_segment:
-                await give_up(admin, backup)
-            await admin.write("/v", "bbb.")
-        await admin.revert_etcd(etcd)
-        with unreachable((1, 2)):
-            await give_up(admin, backup)
-            await admin.write("/v", "ccc.")
-        await admin.restore_metadata(backup)
-        await admin.expect({"/v": "ccc."})
-
-    run_scenario(scenario)
-
-
-def test_backup_is_not_trusted_with_a_segment_whose_other_copysets_are_skipped() -> None:
-    async def scenario(admin: Administrator) -> None:
-        empty = admin.back_up_metadata()
-        await admin.create("/v", "aaa.")
-        backup, (volume,) = admin.back_up_metadata(), admin.tables.segments
-        with unreachable((1, 1)):
-            await give_up(admin, empty)
-            await admin.write("/v", "bbb.")
-        with unreachable((1, 2)):
-            await restore_skipping(admin, backup)
-            with pytest.raises(Unavailable, match="skipped"):
-                admin.world.term().segments.get(volume, 0)
-            await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
-        await admin.write("/v", "ccc.")
-        await admin.restore_metadata(backup)
-        await admin.expect({"/v": "ccc."})
-
-    run_scenario(scenario)
+async def allocate_in(admin: Administrator, key: tuple[int, int]) -> None:
+    writer = await admin.open("/v")
+    with unreachable(*(admin.tables.copysets.keys() - {key})), suppress(FailedPrecondition):
+        await writer._lookup.get(0, allocate=True)
+    await writer.close()
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_copyset_that_returns_with_part_of_an_interrupted_clone_changes_nothing(lost: int) -> None:
+def test_interrupted_clone_is_completed_without_a_lost_copyset(lost: int) -> None:
     async def scenario(admin: Administrator) -> None:
         backup = admin.back_up_metadata()
         await admin.create("/v", "aaa.")
@@ -187,34 +178,27 @@ def test_copyset_that_returns_with_part_of_an_interrupted_clone_changes_nothing(
             cloning = asyncio.ensure_future(admin.clone("/v@s", "/c"))
             await asyncio.sleep(1)
             cloning.cancel()
-        with unreachable((1, lost)):
+        with destroyed((1, lost)):
             await give_up(admin, backup)
-            await admin.settle()
             await admin.write("/c", "bbb.")
-        await admin.restore_metadata(backup)
-        await admin.expect({"/c": "bbb."})
+            await admin.restore_metadata(backup)
+            await admin.expect({"/c": "bbb."})
 
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("history", ["was given up", "failed to be allocated"])
-def test_writes_to_an_older_segment_survive_the_return_of_a_newer_one_that_was_given_up(history: str) -> None:
-    async def allocate_in(admin: Administrator, key: tuple[int, int]) -> None:
-        writer = await admin.open("/v")
-        with unreachable(*(admin.tables.copysets.keys() - {key})), suppress(FailedPrecondition):
-            await writer._lookup.get(0, allocate=True)
-        await writer.close()
-
+@pytest.mark.parametrize("history", ["nothing", "a failed allocation"])
+def test_writes_survive_a_backup_that_has_the_lost_segment_which_they_have_replaced(history: str) -> None:
     async def scenario(admin: Administrator) -> None:
         backup = admin.back_up_metadata()
+        etcd = admin.world.etcd.backup()
         await admin.create("/v", "....")
         (home,) = admin.tables.homes.values()
         older, newer = sorted(admin.tables.copysets.keys() - set(home.copysets))
-        if history == "was given up":
-            await allocate_in(admin, older)
-            await admin.write("/v", "aaa.")
-            with unreachable(older):
-                await give_up(admin, backup)
+        if history == "nothing":
+            # Only the lost copyset will know the highest serial number.
+            for _ in range(3):
+                await admin.restore_metadata({})
         else:
             announce = ChunkAllocations.announce
 
@@ -227,22 +211,25 @@ def test_writes_to_an_older_segment_survive_the_return_of_a_newer_one_that_was_g
                 await allocate_in(admin, older)
         await allocate_in(admin, newer)
         await admin.write("/v", "bbb.")
-        with unreachable(newer):
+        later = admin.back_up_metadata()
+        await admin.revert_etcd(etcd)
+        with destroyed(newer):
             await give_up(admin, backup)
             await admin.write("/v", "ccc.")
-        await admin.restore_metadata(backup)
-        await admin.expect({"/v": "ccc."})
-        # Giving up an unrelated copyset must not change which segment counts.
-        with unreachable(home.copysets[0]):
-            await give_up(admin, backup)
-        await admin.restore_metadata(backup)
-        await admin.expect({"/v": "ccc."})
+            for each in (later, backup):
+                await admin.restore_metadata(each)
+                await admin.expect({"/v": "ccc."})
+            # Losing an unrelated copyset must not change which segment counts.
+            if history != "nothing":
+                with destroyed(home.copysets[0]):
+                    await give_up(admin, later)
+                    await admin.expect({"/v": "ccc."})
 
     run_scenario(scenario, copysets=4)
 
 
 @pytest.mark.parametrize("rollback", [False, True])
-def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollback: bool) -> None:
+def test_snapshot_that_only_a_lost_copyset_has_recorded_returns_with_a_newer_backup(rollback: bool) -> None:
     async def scenario(admin: Administrator) -> None:
         backup = admin.back_up_metadata()
         await admin.create("/v", "....")
@@ -259,11 +246,12 @@ def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollb
             if rollback:
                 await admin.rollback("/v@s")
                 await admin.write("/v", "bbb.")
-        with unreachable(second):
-            await restore_skipping(admin, backup)
-        await admin.restore_metadata({})
-        await admin.settle()
-        assert await read_everything(admin) == {"/v": "bbb.", "/v@s": "aaa."}
+            newer = admin.back_up_metadata()
+        with destroyed(second):
+            await restore_without_accepting(admin, backup)
+            await admin.restore_metadata(newer)
+            await admin.settle()
+            assert await read_everything(admin) == {"/v": "bbb.", "/v@s": "aaa."}
 
     run_scenario(scenario, copysets=4)
 

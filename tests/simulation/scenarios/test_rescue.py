@@ -18,7 +18,7 @@ from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.consensus.api import GroupStatus, Role
 from curve_storage.errors import FailedPrecondition, Fenced, NotFound
-from curve_storage.fs.admin import fsck, lifecycle
+from curve_storage.fs.admin import fsck, lifecycle, partitions
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
@@ -28,7 +28,7 @@ from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.holder import NodeHolder
-from curve_storage.proto import filesystems_pb2, metadata_pb2
+from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.copysets import _write_damage_marker
 from curve_storage.rpc import holder_messages
@@ -400,9 +400,8 @@ def test_rescue_lets_a_restore_of_the_metadata_finish() -> None:
 
 
 @slow
-@pytest.mark.parametrize("skips", [False, True], ids=["waiting", "skipped"])
 @pytest.mark.parametrize("returns", [True, False])
-def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(returns: bool, skips: bool) -> None:
+def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(returns: bool) -> None:
     async def scenario(site: Rescuer) -> None:
         moved, *others = site.disks
         await site.create("/v", "abcd")
@@ -417,22 +416,14 @@ def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(r
         await asyncio.sleep(5)
         unknown = moved.host.member_id
         await site.lose(*site.disks)
-        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True, skip_unreachable=skips))
-        if skips:
-            await site.until("the restore ends", lambda: site.tables.cluster.restored_ms)
-            await site.crash_during_request("mds")
-            await asyncio.sleep(15)
-        else:
-            await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
         reply = await site.rescue(*others)
         await asyncio.sleep(10)
         assert not site.tables.lost_copysets, "data was given up although a silent disk has it"
         assert {tuple(each.awaited) for each in reply.copysets} == {(unknown,)}
         if returns:
             site.start(moved)
-            if skips:
-                await site.until("the rescue has fenced the volume", lambda: site.tables.rescued_volumes)
-                await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
             await site.until_rescued()
             await site.expect({"/v": "abcd"})
         else:
@@ -457,7 +448,7 @@ def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_
         site.start(survivor)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
         await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
-        await site.rescue(*others)
+        assert [each.name for each in (await site.rescue(*others)).volumes] == ["/v"]
         await site.until_rescued()
         site.replace(*others)
         await site.accept("/v")
@@ -465,6 +456,36 @@ def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_
             await device.write(0, b"b" * BLOCK_SIZE)
 
     run(scenario)
+
+
+@slow
+def test_file_system_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_a_partition() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await site.mount(1)
+        await asyncio.sleep(1)
+        backup = site.back_up_metadata()
+        (record,) = site.tables.filesystems.values()
+        (key,) = site.tables.copysets.keys() - set(record.partitions)
+        survivor, *others = (each for each in site.disks if site.ids[each] in site.tables.copysets[key].members)
+        assert set(site.tables.copysets[key].members).isdisjoint(site.tables.copysets[record.partitions[0]].members)
+        site.stop(survivor)
+        await partitions.grow(site.connection, FILESYSTEM, 2)
+        assert key in site.tables.filesystems[record.id].partitions
+        await site.lose(*others)
+        site.start(survivor)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        assert [each.name for each in (await site.rescue(*others)).filesystems] == [FILESYSTEM]
+        await site.until("the rescue ends", lambda: not (site.tables.restore or site.tables.rescuing))
+        assert FILESYSTEM in site.reasons().get("data_rescued", "")
+        assert not site.tables.mounts
+
+    world = FilesWorld(5)
+    world.storm = False
+    world.ledger = SimpleNamespace(applied=lambda *_: None)  # The ledger would object to the loss of commands.
+    world.chunkservers += [MetaMachine(world, number + 1) for number in range(6)]
+    run_to_end(Rescuer(world, scenario, 3), simulated_files(world))
 
 
 @slow

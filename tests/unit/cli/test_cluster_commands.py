@@ -271,10 +271,10 @@ def test_drain_requested_by_the_operator_waits_for_a_destination(site: Site) -> 
     assert site.admin_state(1) == PENDING
 
 
-def test_accept_asks_before_it_gives_up_skipped_data(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accept_asks_before_it_gives_up_missing_data(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     context = site.term().context
     monkeypatch.setattr(sys, "stdin", io.StringIO("n\n"))
-    asyncio.run(context.state.commit(restore_findings.pool_found(2, "b"), restore_findings.copysets_skipped(1, "1/1")))
+    asyncio.run(context.state.commit(restore_findings.pool_found(2, "b"), restore_findings.data_missing("a")))
     assert "Permanently give up" in site.curve("metadata accept", status=1)
     assert len(context.tables.findings) == 2
     site.curve("metadata accept 2")

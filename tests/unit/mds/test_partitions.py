@@ -12,7 +12,7 @@ from curve_storage.mds.restore import filesystems
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.schedulers.copyset_balance import balance
 from curve_storage.mds.schedulers.leader_balance import balance_with_partitions
-from curve_storage.mds.state.records import FilesystemRecord
+from curve_storage.mds.state.records import FilesystemRecord, LostCopysetRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView
 from curve_storage.wire.inventory import PartitionInventory
@@ -68,7 +68,7 @@ async def test_reserved_partition_is_pending_until_its_activation(cluster: Any) 
 @pytest.mark.parametrize(
     ("recorded", "pending", "found", "still_pending"),
     [(1, 0, (0, 1, 2), 0), (3, 2, (0, 1), 1), (1, 0, (0, 2), 0)],
-    ids=["added", "being added", "copyset skipped"],
+    ids=["added", "being added", "copyset lost"],
 )
 def test_restore_keeps_partitions_that_are_newer_than_the_backup(
     recorded: int, pending: int, found: tuple[int, ...], still_pending: int
@@ -79,6 +79,7 @@ def test_restore_keeps_partitions_that_are_newer_than_the_backup(
         FilesystemRecord(id=1, name="f", store="/s", prefix="p", partitions=keys[:recorded], pending_partitions=pending)
     )
     survey = ClusterInventory(partitions=[(keys[each], PartitionInventory(1, each, False, [], [])) for each in found])
-    survey.unreached.update({key: "down" for number, key in enumerate(keys) if number not in found})
+    if found == (0, 2):
+        tables.put(LostCopysetRecord(pool=1, id=5))
     (record,), _ = filesystems.reconcile(tables, survey)
     assert (record.partitions, record.pending_partitions) == (keys, still_pending)

@@ -7,7 +7,7 @@ import copy
 import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Iterable, Mapping
-from itertools import product
+from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -27,6 +27,7 @@ from curve_storage.mds import feature_level
 from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.restore import filesystems, load_backup, procedure
 from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
+from curve_storage.mds.restore.losses import Losses
 from curve_storage.mds.restore.segments import SegmentLayout
 from curve_storage.mds.state.records import (
     DELETING,
@@ -44,8 +45,10 @@ from curve_storage.mds.state.records import (
     pack_ids,
 )
 from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING, RETIRED
+from curve_storage.mds.view.lost_data import find_volume_losses
 from curve_storage.mds.view.reports import DiskState, ReplicaReport
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.facts import VolumeFacts
@@ -75,6 +78,8 @@ class RestoreHarness:
         usual = cluster.call
 
         async def call(address: str, type: int, meta: bytes, timeout: float) -> bytes:
+            if type == MessageType.LIVE_PEERS:
+                return msgspec.msgpack.encode([])
             request = msgspec.msgpack.decode(meta)
             if (key := split_group(request["group"])) in self.silent:
                 # The caller would retry other errors until its deadline.
@@ -145,23 +150,23 @@ class RestoreHarness:
             await work
         await self.cluster.lead()
 
-    async def load(self, backup: Mapping[str, bytes], *, skip: bool = False) -> None:
+    async def load(self, backup: Mapping[str, bytes]) -> None:
         cluster = self.cluster
         await cluster.term.version_guard.stamp()
         await cluster.beats(2)
         cluster.pairs.clear()
         await cluster.lead()
-        await self.term.restore.load(
-            load_backup.verify_backup(backup), backup, RestoreRecord(id=1, skip_unreachable=skip)
-        )
+        await self.term.restore.load(load_backup.verify_backup(backup), backup, RestoreRecord(id=1))
         await cluster.lead()
         for disk in cluster.disks:
             if disk.up:
                 await disk.register()
         await cluster.beats(int(cluster.config.heartbeat.grace) + 1)
 
-    async def restore(self, backup: Mapping[str, bytes], *, skip: bool = False) -> None:
-        await self.load(backup, skip=skip)
+    async def restore(self, backup: Mapping[str, bytes], *, lost: Iterable[tuple[int, int]] = ()) -> None:
+        """Restore a backup, during which a rescue gives up the `lost` copysets."""
+        await self.load(backup)
+        await lost_copysets.give_up(self.term.context, lost)
         with pytest.raises(Unavailable, match="being restored"):
             await self.term.version_guard.wait_confirmed(0)
         await self.term.restore.run_once()
@@ -365,29 +370,27 @@ async def test_search_for_a_home_is_short_while_a_large_pool_is_unavailable(
 
 
 @pytest.mark.parametrize("lost_homes", [1, 2])
-async def test_skipped_copysets_fence_writers_and_cost_a_volume_its_path_only_with_both_homes(
+async def test_lost_copysets_fence_writers_and_cost_a_volume_its_path_only_with_both_homes(
     scene: RestoreHarness, lost_homes: int
 ) -> None:
     backup = dict(scene.cluster.pairs)
     opened = await scene.opened("/a", 3 * GiB)
     volume = opened.entry.id
     segment = await scene.write(opened, 1, *range(64))
-    scene.silent.update(scene.term.context.tables.homes[volume].copysets[:lost_homes])
-    await scene.restore(backup, skip=True)
+    lost = scene.term.context.tables.homes[volume].copysets[:lost_homes]
+    await scene.restore(backup, lost=lost)
     entry = scene.term.namespace.find_volume("/a" if lost_homes == 1 else f"/lost+found/{volume}", 0)
     assert entry.size == (3 if lost_homes == 1 else 2) * GiB and entry.epoch > opened.entry.epoch
-    found = [("copysets_skipped", 1), ("data_skipped", volume), ("volume_found", volume)]
-    assert scene.found == found[: 1 + lost_homes]
-    for offset in (0, GiB):
-        with pytest.raises(Unavailable, match="skipped"):
-            scene.term.segments.get(volume, offset)
+    assert scene.found == [("data_missing", 0), ("volume_found", volume)][:lost_homes]
+    with pytest.raises(Unavailable, match="lost disks"):
+        scene.term.segments.get(volume, 0)
     await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
-    kept = {each for each in segment.chunks() if (1, each[1]) not in scene.silent}
-    assert kept < set(scene.term.segments.get(volume, GiB).chunks())
+    for before, after in zip(segment.chunks(), scene.term.segments.get(volume, GiB).chunks(), strict=True):
+        assert (1, after[1]) in lost if (1, before[1]) in lost else after == before
     assert scene.term.segments.get(volume, 0) is None
 
 
-async def test_skipped_homes_that_return_before_they_are_given_up_bring_back_the_snapshots(
+async def test_newer_backup_brings_back_the_snapshots_that_an_older_one_and_lost_homes_lack(
     scene: RestoreHarness,
 ) -> None:
     backup = dict(scene.cluster.pairs)
@@ -395,14 +398,13 @@ async def test_skipped_homes_that_return_before_they_are_given_up_bring_back_the
     volume = segment.volume
     snapshots = await scene.term.snapshots.create([volume], "s", skip_flush=True, timeout=1)
     await scene.term.facts.run_once()
-    scene.silent.update(scene.term.context.tables.homes[volume].copysets)
-    await scene.restore(backup, skip=True)
+    newer = dict(scene.cluster.pairs)
+    lost = scene.term.context.tables.homes[volume].copysets
+    await scene.restore(backup, lost=lost)
     await scene.term.facts.run_once()
-    scene.silent.clear()
-    await scene.restore(dict(scene.cluster.pairs))
+    await scene.restore(newer, lost=lost)
     assert scene.term.snapshots.select(scene.term.namespace.find_with_deleted("/a", 0)) == snapshots
     assert scene.term.context.tables.segments_at(volume, snapshots[0].sn)[0].chunks() == segment.chunks()
-    assert scene.found == []
 
 
 @pytest.mark.parametrize("commits", range(1, 11))
@@ -489,30 +491,42 @@ async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene
     assert scene.term.pools.require_pool("second").id == pool.id
 
 
+@pytest.mark.virtual_time
 async def test_pool_that_was_recreated_after_the_backup_gets_its_name_back(scene: RestoreHarness) -> None:
     old = await scene.cluster.add_pool("second")
     backup = dict(scene.cluster.pairs)
     await scene.term.pool_deletion.delete_pool("second")
     new = await scene.cluster.add_pool("second")
-    await scene.restore(backup, skip=True)
+    await scene.cluster.beats(3)
+    scene.silent.update((old.id, number) for number in range(1, old.copysets + 1))
+    await asyncio.wait_for(scene.restore(backup), 60)
+    assert not scene.term.context.tables.lost
     names = {pool.id: pool.name for pool in scene.term.context.tables.pools.values()}
     assert names == {1: "default", old.id: f"deleted-{old.id}", new.id: "second"}
 
 
 @pytest.mark.virtual_time
-async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: RestoreHarness) -> None:
+async def test_unresponsive_copyset_blocks_restore_until_it_is_given_up(scene: RestoreHarness) -> None:
     cluster = scene.cluster
     backup = dict(scene.cluster.pairs)
     for disk in cluster.disks[1:]:
         disk.up = False
     waiting = asyncio.create_task(scene.restore(backup))
-    while "--skip-unreachable" not in scene.term.restore.status:
+    while "curve rescue" not in scene.term.restore.status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
+    await lost_copysets.give_up(scene.term.context, list(scene.term.context.tables.copysets))
+    await asyncio.sleep(2)
     waiting.cancel()
-    await scene.load(backup, skip=True)
+    assert ("data_missing", 0) in scene.found and not scene.term.restore.running
+
+
+async def test_repeated_restore_reports_a_copyset_that_was_given_up_during_the_first(scene: RestoreHarness) -> None:
+    await scene.load(dict(scene.cluster.pairs))
+    await lost_copysets.give_up(scene.term.context, [(1, 1)])
+    await scene.term.context.state.commit(RestoreRecord(id=2))
     await scene.term.restore.run_once()
-    assert scene.found == [("copysets_skipped", 1)]
+    assert scene.found == [("data_missing", 0)]
 
 
 async def hide_copyset(scene: RestoreHarness, *, disks_in_backup: bool = True) -> tuple[dict[str, bytes], int]:
@@ -562,7 +576,7 @@ async def test_restore_reports_lost_disks_that_may_have_held_an_unknown_copyset_
     await scene.load(backup)
     await lost_disks.declare_lost(scene.term.context, [4, 5, 6])
     await asyncio.wait_for(scene.term.restore.run_once(), 60)
-    assert ("chunkservers_skipped", 0) in scene.found
+    assert ("data_missing", 0) in scene.found
 
 
 @pytest.mark.virtual_time
@@ -614,6 +628,28 @@ async def test_segment_keeps_its_data_although_one_survivor_has_missed_its_alloc
     await mark_as_rescued(scene)
     await scene.term.restore.run_once()
     assert scene.term.segments.get(opened.entry.id, 0).chunks()[0] == segment.chunks()[0]
+
+
+@pytest.mark.parametrize("absent", ["chunk", "segment", "volume"])
+async def test_nothing_is_freed_for_its_absence_once_a_disk_is_lost(scene: RestoreHarness, absent: str) -> None:
+    opened = await scene.opened("/a")
+    backup = dict(scene.cluster.pairs)
+    segment = await scene.write(opened, 0)
+    await scene.load(backup if absent == "chunk" else dict(scene.cluster.pairs))
+    for copyset in scene.copysets.values():
+        for part in copyset.segments:
+            part.allocated &= ~2
+        if absent != "chunk":
+            copyset.segments.clear()
+    if absent == "volume":
+        scene.copysets.clear()
+    await scene.term.rescue.declare_lost([99])
+    await scene.term.restore.run_once()
+    entry = scene.term.namespace.find_volume("/a", 0)
+    assert scene.term.segments.get(entry.id, 0).first_chunk == segment.first_chunk
+    assert entry.rescued_ms and entry.needs_repair and entry.epoch > opened.entry.epoch
+    await scene.term.rescue.run_once()
+    assert sum(part.allocated.bit_count() for each in scene.copysets.values() for part in each.segments) == 64
 
 
 async def test_writer_cannot_open_a_rescued_volume_between_the_restore_and_its_fencing(scene: RestoreHarness) -> None:
@@ -708,14 +744,31 @@ async def test_restore_does_not_wait_for_chunkservers_in_too_few_zones_for_a_cop
 
 
 @pytest.mark.parametrize("disks_in_backup", [False, True])
-async def test_skipped_copyset_is_reported_and_kept_until_another_restore_adopts_it(
+async def test_chunks_of_a_copyset_that_was_added_and_lost_after_the_backup_are_reported_as_lost(
     scene: RestoreHarness, disks_in_backup: bool
 ) -> None:
-    cluster = scene.cluster
     backup, volume = await hide_copyset(scene, disks_in_backup=disks_in_backup)
-    await scene.restore(backup, skip=True)
-    assert scene.found == [("chunkservers_skipped", each) for each in ([0] if disks_in_backup else [4, 5, 6])]
-    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
+    scene.allocate((1, 1), [(chunk_ids.first_chunk(1, 0), volume)], written=True)
+    await scene.load(backup)
+    await scene.term.rescue.declare_lost(await scene.term.rescue.select_disks(["4", "5", "6"]))
+    await scene.term.restore.run_once()
+    tables = scene.term.context.tables
+    assert tables.segments_of(volume)[0].copyset_ids() == (1, *[0] * 63)
+    assert [each.entry.id for each in find_volume_losses(tables, tables.lost_copysets.keys())] == [volume]
+
+
+async def forget_copyset(scene: RestoreHarness) -> int:
+    """Leave the metadata without copyset 1/9, as `serve_older_metadata` can, and return the ID of its volume."""
+    _, volume = await hide_copyset(scene)
+    tables = scene.term.context.tables
+    await scene.term.context.state.commit(delete=[tables.segments_of(volume)[0], tables.copysets[1, 9]])
+    await scene.cluster.lead()
+    return volume
+
+
+async def test_unknown_copyset_is_reported_and_kept_until_a_restore_adopts_it(scene: RestoreHarness) -> None:
+    cluster = scene.cluster
+    volume = await forget_copyset(scene)
     await cluster.beats(int(cluster.config.heartbeat.grace))
     # Chunkserver 5 alone cannot elect a leader.
     for returning in ((5,), (4, 6)):
@@ -730,7 +783,7 @@ async def test_skipped_copyset_is_reported_and_kept_until_another_restore_adopts
 
 
 async def test_unknown_copyset_is_given_up_by_retiring_its_chunkserver(scene: RestoreHarness) -> None:
-    await scene.restore((await hide_copyset(scene))[0], skip=True)
+    await forget_copyset(scene)
     await start_disks(scene.cluster, 5)
     context = scene.term.context
     assert context.unknown_copysets() == [(1, 9)]
@@ -788,26 +841,27 @@ def test_restore_finds_the_latest_placement_after_any_series_of_losses(original:
     first = chunk_ids.first_chunk(1, 0)
     facts = VolumeFacts(EntryRecord(id=7, parent=1, name="a"), "/a", [], [])
 
-    def restore(generations: dict[tuple[int, int], int], lost: int | None) -> tuple[list[int], bool]:
+    def restore(generations: dict[tuple[int, int], int], lost: set[int]) -> list[int]:
         parts: dict[tuple[int, int], SegmentPart] = {}
         for (position, copyset), generation in generations.items():
-            if copyset != lost:
+            if copyset not in lost:
                 part = parts.setdefault((1, copyset), SegmentPart(7, first, 0, 0))
                 part.written = part.allocated = part.allocated | 1 << position
                 part.generations += ((position, generation),) if generation else ()
         traces = VolumeTraces(has_data={first: True}, found={first: parts})
-        unreached = [] if lost is None else [(1, lost)]
-        layout = SegmentLayout(Tables(), facts, traces, has_skipped=bool(unreached), unreached=unreached)
+        layout = SegmentLayout(Tables(), facts, traces, Losses(trusts_absence=False, gaps={1: (1, 0)}))
         layout.place(0)
-        return list(layout.puts[0].copyset_ids()), bool(layout.incomplete)
+        return list(layout.puts[-1].copyset_ids())
 
-    for losses in product(sorted(set(original)), repeat=3):
-        generations = {(position, original[position % len(original)]): 0 for position in range(64)}
-        for generation, lost in enumerate(losses, 1):
-            placement, is_incomplete = restore(generations, lost)
-            assert is_incomplete
+    for losses in permutations(sorted(set(original))):
+        placement = [original[position % len(original)] for position in range(64)]
+        generations = dict.fromkeys(enumerate(placement), 0)
+        for generation, copyset in enumerate(losses[:-1], 1):
+            lost = set(losses[:generation])
+            assert restore(generations, lost) == [0 if each == copyset else each for each in placement]
+            placement = [100 + each if each == copyset else each for each in placement]
             generations |= dict.fromkeys(enumerate(placement), generation)
-            assert restore(generations, None) == (placement, False)
+            assert restore(generations, lost) == placement
 
 
 def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:

@@ -159,9 +159,6 @@ def restore(
         bool, typer.Option("--in-place", help="Use the outdated metadata in etcd, not a FILE.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Restore even if etcd appears to be up to date.")] = False,
-    skip_unreachable: Annotated[
-        bool, typer.Option("--skip-unreachable", help="Do not wait for copysets that are permanently lost.")
-    ] = False,
     no_checksum: Annotated[
         bool, typer.Option("--no-checksum", help="FILE is an etcd member's `member/snap/db`, which has no checksum.")
     ] = False,
@@ -200,7 +197,7 @@ def restore(
         store, cluster = _open_service_config(service_config) if service_config else (None, config)
         async with connect_mds(cluster, _TIMEOUT) as client:
             pairs = {} if in_place else await read((await client.metadata.GetState(pb.Empty())).prefix, store)
-            await metadata_backup.load(client, pairs, force=force, skip_unreachable=skip_unreachable)
+            await metadata_backup.load(client, pairs, force=force)
             _print_progress(
                 "The backup is loaded into etcd. The MDS continues the restore even if this command is interrupted"
             )
@@ -233,10 +230,10 @@ def accept(
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before giving up data.")] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Accept the differences that a restore found. This permanently gives up the data in copysets that it skipped."""
+    """Accept the differences that a restore found. What it may have missed on lost disks then reads as zeros."""
     findings = call_mds(config, lambda mds: mds.metadata.GetState(pb.Empty())).findings
-    if not yes and any(each.kind.endswith("_skipped") and (not ids or each.id in ids) for each in findings):
-        confirm("Permanently give up the data in the skipped copysets, even if their disks return?")
+    if not yes and any(each.kind == "data_missing" and (not ids or each.id in ids) for each in findings):
+        confirm("Permanently give up what only the lost disks had? A newer metadata backup may know more of it.")
     call_mds(config, lambda mds: mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
 
 

@@ -9,8 +9,7 @@ not.
 
 `Restore` only loads the records, stores a `RestoreRecord` and ends the term. The next leader sees that record and runs
 the *restore procedure* (see `mds.restore`), which adds what the chunkservers know of the changes since the backup. It
-leaves *findings* for an administrator to review, such as a file system that the backup lacks, or a volume with data in
-copysets that were skipped because they did not answer.
+leaves *findings* for an administrator to review, such as a file system that the backup lacks.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from typing import Any
 from curve_storage.aio.sharded_dict import ShardedDict
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
-from curve_storage.mds.api.base import Context, Leadership, Service, time_left
+from curve_storage.mds.api.base import Context, Leadership, Service
 from curve_storage.mds.api.filesystem_service import build_access
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.restore import load_backup
@@ -165,7 +164,7 @@ class MetadataService(Service, rpc.MetadataServicer):
         load_backup.check_restorable(
             term.context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force
         )
-        marker = RestoreRecord(id=request.id, skip_unreachable=request.skip_unreachable)
+        marker = RestoreRecord(id=request.id)
         await term.restore.load(cluster, pairs, marker)
 
     async def GetState(self, request: pb.Empty, context: Context[Any, Any]) -> pb.State:
@@ -190,12 +189,6 @@ class MetadataService(Service, rpc.MetadataServicer):
         accepted = [
             f for f in of_kind if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)
         ]
-        # A finding's `segments` may have chunks in skipped copysets, and accepting it replaces those with empty ones.
-        # `give_up_data` deletes such a finding itself.
-        for finding in accepted:
-            if finding.segments:
-                await term.run(term.restore.give_up_data(finding, time_left(context)))
-        accepted = [f for f in accepted if not f.segments]
         for start in range(0, len(accepted), MAX_CHANGES):
             await mds_context.state.commit(delete=accepted[start : start + MAX_CHANGES])
         return pb.Empty()

@@ -21,7 +21,6 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
     BLOCK,
     TRASH_ID,
@@ -156,8 +155,8 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
     reply = pb.KeyUses(keys=[uses[name] for name in sorted(uses)], accepted_key=keys.accepted_key(tables))
     if not tables.pools:
         reply.doubt = "the MDS has no pool: either the cluster is new, or etcd has lost the volumes that need keys"
-    elif restore_findings.has_skipped(tables) or any(each.lacks_key for each in tables.findings.values()):
-        reply.doubt = "a restore has skipped copysets, whose data may need any key. See `curve metadata status`"
+    elif any(each.lacks_key for each in tables.findings.values()):
+        reply.doubt = "a restore has found a file system whose key is unknown. See `curve metadata status`"
     elif problem := keys.check_keyring(tables):
         reply.doubt = str(problem)
     return reply

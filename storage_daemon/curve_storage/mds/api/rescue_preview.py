@@ -12,8 +12,8 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.rescue.survivors import Assessor, Outcome
 from curve_storage.mds.rescue.volumes import find_volumes
-from curve_storage.mds.state.records import DELETING
-from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.state.records import DELETING, EntryRecord
+from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.builder import find_suspect_copysets
 from curve_storage.mds.view.lost_data import find_volume_losses
 from curve_storage.model.holder import ObjectServerHolder
@@ -37,7 +37,7 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
     without_survivor = {key for key, outcome in outcomes.items() if outcome is Outcome.NO_SURVIVOR}
     losses = {each.entry.id: each for each in find_volume_losses(tables, without_survivor)}
     store_copysets: dict[str, set[CopysetKey]] = defaultdict(set)
-    for entry, keys in await find_volumes(tables, outcomes.keys()):
+    for entry, keys in await _find_affected(tables, outcomes.keys()):
         # The label of an object store's volume has the form FILESYSTEM[.NUMBER].
         if store := entry.labels.get(VOLUME_LABEL):
             store_copysets[store.partition(".")[0]].update(keys)
@@ -51,11 +51,26 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
             reply.volumes.append(data)
     for filesystem in tables.filesystems.values():
         copysets = {*filesystem.partitions, *store_copysets[filesystem.name]}
+        if tables.restore is not None:
+            pools = {pool for pool, _ in filesystem.partitions}
+            copysets.update(key for key in outcomes if key[0] in pools)
         if not outcomes.keys().isdisjoint(copysets):
             data = _count_outcomes(copysets, outcomes)
             data.id, data.name = filesystem.id, filesystem.name
             reply.filesystems.append(data)
     return reply
+
+
+async def _find_affected(tables: Tables, copysets: Set[CopysetKey]) -> list[tuple[EntryRecord, list[CopysetKey]]]:
+    """Return the volumes that may have data in these copysets, each with the ones that it may use."""
+    if tables.restore is None:
+        return await find_volumes(tables, copysets)
+    # The records are those of a backup, and a volume may since have written to any copyset of its pool.
+    by_pool: dict[str, list[CopysetKey]] = defaultdict(list)
+    for key in sorted(copysets):
+        by_pool[tables.pools[key[0]].name].append(key)
+    volumes = (each for each in tables.entries.values() if not each.directory)
+    return [(each, by_pool[each.pool]) for each in volumes if each.pool in by_pool]
 
 
 async def _add_copysets(context: MdsContext, lost: Set[int], reply: pb.RescueReply) -> dict[CopysetKey, Outcome]:

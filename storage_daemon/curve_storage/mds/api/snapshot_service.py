@@ -179,8 +179,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         term = await self._term_for_client(context)
         snapshot = _find(term, request.snapshot)
         mds = term.context
-        # If a metadata restore has skipped unreachable copysets, the list of segments may be incomplete.
-        restore_findings.check_nothing_skipped(mds.tables, "read the snapshot")
+        restore_findings.check_nothing_missing(mds.tables, "read the snapshot")
         segments = mds.tables.segments_at(snapshot.volume, snapshot.sn)
         indices = sorted(index for index in segments if index >= request.offset // SEGMENT_SIZE)
         expires = mds.clock.wall() + mds.config.token_ttl

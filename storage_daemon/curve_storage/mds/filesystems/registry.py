@@ -264,8 +264,8 @@ class FilesystemRegistry:
                 raise FailedPrecondition(
                     "cannot adopt the file system: it is encrypted, and the restore has not found its key",
                     where=str(filesystem_id),
-                    todo="Start the skipped metaservers and run `curve metadata restore --in-place --force`, or give "
-                    f"up the file system: curve metadata accept {shell_word(filesystem_id)}",
+                    todo="Restore a metadata backup that has the file system, or give it up: "
+                    f"curve metadata accept {shell_word(filesystem_id)}",
                 )
             record = FilesystemRecord(
                 id=filesystem_id, name=name, store=store, prefix=prefix, partitions=found.partitions,

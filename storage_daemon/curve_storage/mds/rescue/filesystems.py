@@ -31,9 +31,12 @@ class FilesystemRescue:
     async def fence(self, copysets: Set[CopysetKey]) -> None:
         """Remove the mounts of the file systems in these copysets, and mark the file systems as rescued."""
         context = self._context
+        pools = {pool for pool, _ in copysets}
         async with self._registry.lock:
             for record in list(context.tables.filesystems.values()):
-                if copysets.isdisjoint(record.partitions):
+                # A restore of the metadata marks those that may have a partition there which has left no trace.
+                is_marked = record.rescued_ms and any(pool in pools for pool, _ in record.partitions)
+                if not is_marked and copysets.isdisjoint(record.partitions):
                     continue
                 mounts = self._registry.mounts(record.id)
                 # The IDs are stored first, because the order to the survivor needs them even after a crash.

@@ -22,7 +22,6 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import ATTEMPT_TIMEOUT, MAX_CONCURRENT_CALLS, Transport
 from curve_storage.mds.health_checks.reason import describe_server
 from curve_storage.mds.state.records import ChunkServerRecord
-from curve_storage.mds.state.restore_findings import unknown_chunkservers
 from curve_storage.mds.view import disks
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.untrusted import shell_word
@@ -104,7 +103,7 @@ def _has_ruined_copyset(context: MdsContext, disk: int) -> bool:
 
 def _is_reported_member(context: MdsContext, member: int) -> bool:
     reports = (report for state in context.monitor.servers.values() for report in state.replicas.values())
-    if member in context.monitor.used_before_restore | unknown_chunkservers(context.tables):
+    if member in context.monitor.used_before_restore:
         return True
     return member in context.tables.copysets_of or any(member in each.voters + each.outgoing for each in reports)
 

@@ -12,8 +12,7 @@ The schedulers then add replicas as usual. Other survivors are rebuilt too, beca
 one's. A copyset without a survivor is given up instead; see `topology.lost_copysets`.
 
 A *restore* of the metadata needs the copysets, and replaces the records of volumes and mounts. While one is running,
-step 4 therefore comes before step 3. After one that has skipped copysets, the records may not show which volumes use a
-copyset. Its `rescue` then stays until the findings are accepted, or until a repeated restore has taken it into account.
+step 4 therefore comes before step 3.
 """
 
 from __future__ import annotations
@@ -30,8 +29,7 @@ from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.rescue.filesystems import FilesystemRescue
 from curve_storage.mds.rescue.survivors import Assessor, Outcome
 from curve_storage.mds.rescue.volumes import VolumeRescue, find_volumes
-from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import BLOCK, EPOCH_JUMP, CopysetRecord, PendingRescue
+from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.topology.orders import Order, OrderKind
@@ -54,8 +52,6 @@ class RescueProcedure:
         self._filesystems = filesystems
         # The orders that are ready to be sent, each with the decision for which it was built.
         self._orders: dict[CopysetKey, tuple[PendingRescue, Order]] = {}
-        # The rescues that have taken all steps, and stay in the records only because a restore has skipped copysets.
-        self._kept: set[CopysetKey] = set()
 
     async def select_disks(self, names: Sequence[str]) -> set[int]:
         """Return the IDs of the processes of the named disks. Errors are those of `lost_disks.select`."""
@@ -91,7 +87,7 @@ class RescueProcedure:
         if declared := [each for each in sorted(tables.lost) if not tables.chunkservers[each].is_loss_handled]:
             await self._choose_survivors()
             await self._give_up_copysets()
-            if not (is_restoring or tables.rescuing - self._kept):
+            if not (is_restoring or tables.rescuing):
                 await self._end_declarations(declared)
         if is_restoring:
             await self._set_fenced(self._list_pending(is_fenced=True), is_fenced=False)
@@ -228,10 +224,6 @@ class RescueProcedure:
             for key, rescue in self._list_pending(is_fenced=True).items()
             if key not in unrepaired and not self._is_awaiting_takeover(key, rescue)
         ]
-        tables = self._context.tables
-        pools = restore_findings.skipped_pools(tables)
-        self._kept = {key for key in done if key[0] in pools and tables.pools[key[0]].kind == BLOCK}
-        done = [key for key in done if key not in self._kept]
         await self._store(dict.fromkeys(done))
         for key in done:
             self._context.on_event("copyset_rescued", {"copyset": key})

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from enum import Enum
 
 from curve_storage.mds.state.records import CopysetRecord
-from curve_storage.mds.state.restore_findings import unknown_chunkservers
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ReplicaReport
@@ -74,7 +73,6 @@ class Assessor:
             members.update(each.id for each in self._tables.chunkservers.values() if each.place == place)
             # So might one that restored metadata lacks, whose pool is unknown until it registers.
             members.update(self._monitor.used_before_restore - self._tables.chunkservers.keys())
-            members.update(unknown_chunkservers(self._tables))
             members = {each for each in members if each in record.members or not self._is_reporting(each)}
         # A silent member may complete a quorum, or have more of the log.
         if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):

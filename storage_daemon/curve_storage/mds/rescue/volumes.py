@@ -22,7 +22,6 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.pending_clones import PendingClones
 from curve_storage.mds.snapshots.usage import query_layers
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids, sharing
@@ -159,9 +158,6 @@ class VolumeRescue:
         """Allocate the chunks that a copyset lacks. Those that it has are not changed."""
         tables = self._context.tables
         segments: Iterable[SegmentRecord] = [*tables.segments_of(entry.id).values(), *tables.held_segments(entry.id)]
-        # These records name substitutes, in which empty chunks could later hide those of a skipped copyset.
-        incomplete = restore_findings.incomplete_segments(tables, entry.id)
-        segments = [each for each in segments if each.first_chunk not in incomplete]
         # An unfinished clone or rollback creates its chunks itself.
         if (clone := entry.pending_clone) is not None:
             segments = [each for each in segments if chunk_ids.serial_of(each.first_chunk) != clone.serial]

@@ -61,19 +61,19 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         puts += [
             MountRecord(id=each, filesystem=filesystem_id, node="", path="") for each in alive - tables.mounts.keys()
         ]
-        corrected = _correct_filesystem(filesystem_id, record, found, sorted(survey.unreached))
+        corrected = _correct_filesystem(filesystem_id, record, found, sorted(tables.lost_copysets))
         if corrected != record:
             puts.append(corrected)
     return puts, deletes
 
 
 def _correct_filesystem(
-    filesystem_id: int, record: FilesystemRecord | None, found: list[_FoundPartition], skipped: list[CopysetKey]
+    filesystem_id: int, record: FilesystemRecord | None, found: list[_FoundPartition], lost: list[CopysetKey]
 ) -> EtcdRecord:
     """Return a file system's record, updated from its partitions. Without a record, return a finding about it."""
     partitions = [each.inventory for each in found]
     copyset_of = {each.inventory.number: each.copyset for each in found}
-    copysets = _merge_copysets(() if record is None else record.partitions, copyset_of, skipped)
+    copysets = _merge_copysets(() if record is None else record.partitions, copyset_of, lost)
     stores = max((each.store_table for each in partitions), key=lambda data: StoreTable.decode(data).version)
     # Only partition 0 has the key record. The others report no bytes.
     key_record = max(each.key_record for each in partitions)
@@ -95,17 +95,17 @@ def _correct_filesystem(
 
 
 def _merge_copysets(
-    recorded: tuple[CopysetKey, ...], found: dict[int, CopysetKey], skipped: list[CopysetKey]
+    recorded: tuple[CopysetKey, ...], found: dict[int, CopysetKey], lost: list[CopysetKey]
 ) -> tuple[CopysetKey, ...]:
     """Return the copyset of each partition, including the partitions that were added after the backup.
 
-    A gap in the numbers means that the restore has skipped the partition's copyset. The partition keeps its number and
-    is assumed to be in a skipped copyset of the same pool. If that is wrong, its requests fail with an error.
+    A gap in the numbers means that the partition's copyset is lost, or has missed it. It keeps its number and
+    is assumed to be in a lost copyset of the same pool. If that is wrong, its requests fail with an error.
     """
     known = dict(enumerate(recorded)) | found
     last = found[max(found)]
     last_pool, _ = last
-    in_same_pool = [(pool, number) for pool, number in skipped if pool == last_pool]
-    # Without a suitable skipped copyset, that of the last partition stands in, because every number needs an entry.
+    in_same_pool = [(pool, number) for pool, number in lost if pool == last_pool]
+    # Without a suitable lost copyset, that of the last partition stands in, because every number needs an entry.
     assumed = next((key for key in in_same_pool if key not in known.values()), last)
     return tuple(known.get(number, assumed) for number in range(max(known) + 1))

@@ -1,8 +1,8 @@
 """Rebuild the record of a segment from what the copysets report during a metadata restore. This module performs no I/O.
 
 A segment has 64 chunks, which are spread over copysets. Each copyset reports its *part*: a bitmap of the chunks that it
-has allocated. If a restore goes on without a copyset that does not answer (*skips* it), that copyset's chunks can be
-allocated again elsewhere. The new chunks then have a higher *generation*, and supersede the old ones.
+has allocated. A chunk that is allocated again elsewhere, as when its loss is accepted, has a higher *generation*, and
+supersedes the old one.
 """
 
 from __future__ import annotations
@@ -24,16 +24,15 @@ class FoundSegment(NamedTuple):
     """A segment that the copysets have, and of which the backup has no trusted record.
 
     Attributes:
-        record: Its record. A chunk that was not found is placed in one of the copysets of the other chunks.
-        has_all_chunks: Every chunk was found.
+        record: Its record.
+        has_all_chunks: Every chunk was found, or is in a lost copyset. The others are placed in a copyset that has
+            some, and must be allocated there.
         has_duplicates: Some chunk is in two copysets.
-        was_reallocated: Some chunk has a generation.
     """
 
     record: SegmentRecord
     has_all_chunks: bool
     has_duplicates: bool
-    was_reallocated: bool
 
 
 def rebuild(
@@ -41,7 +40,7 @@ def rebuild(
 ) -> FoundSegment:
     """Return the segment that consists of `parts`. Snapshots with a number below `born` do not include it.
 
-    `lost` has the chunks that an earlier record places in lost copysets, by position. They stay there unless found.
+    `lost` has the chunks that may have been in lost copysets, by position. They are placed there unless found.
     """
     found = _locate(parts)
     places = {**lost, **found}
@@ -60,7 +59,6 @@ def rebuild(
         record,
         has_all_chunks=len(places) == CHUNKS_PER_SEGMENT,
         has_duplicates=sum(each.allocated.bit_count() for each in parts.values()) > len(found),
-        was_reallocated=any(each.generations for each in parts.values()),
     )
 
 

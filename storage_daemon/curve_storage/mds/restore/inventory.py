@@ -8,7 +8,7 @@ To save memory, the parts of a segment are dropped if the backup has a record of
 can cast doubt on that record, when some parts are already gone. The inventory is therefore taken in *passes*:
 
 1. Ask all copysets, and keep the parts of the segments that are known to be doubtful.
-2. If that has revealed further `Doubts`, discard everything else and go back to step 1.
+2. If that has revealed further ones, discard everything else and go back to step 1.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.memberships import may_have_forgotten_rescue
@@ -34,22 +33,6 @@ from curve_storage.wire.messages import MessageType, group_id
 
 _TIMEOUT = 5.0
 _CONCURRENT_COPYSETS = 16
-
-
-@dataclass(slots=True)
-class Doubts:
-    """The reasons not to trust the backup's records of segments.
-
-    If a copyset does not answer, an administrator can restore without it, and then give up its data. Its chunks are
-    then *reallocated* in other copysets, with a higher *generation*. A backup from before that names the old copysets.
-
-    Attributes:
-        reallocated: The (volume ID, first chunk) of each recorded segment that is known to have a reallocated chunk.
-        unanswered: The copysets that did not answer in an earlier pass, and so cannot report reallocated chunks.
-    """
-
-    reallocated: set[tuple[int, int]] = field(default_factory=set)
-    unanswered: set[CopysetKey] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -93,27 +76,27 @@ class ClusterInventory:
         volumes: What is known about each volume, by ID.
         partitions: The file system partitions on the metaservers, each with its copyset.
         level: The highest feature level that any copyset has reached.
-        unreached: The error for each copyset that did not respond.
+        unreached: The error for each copyset that has not responded yet.
+        reallocated: The (volume ID, first chunk) of each recorded segment that is known to have a chunk that was
+            allocated again, with a higher *generation*. The backup may name its former copyset.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
     partitions: list[tuple[CopysetKey, PartitionInventory]] = field(default_factory=list)
     level: int = 0
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
-    doubts: Doubts = field(default_factory=Doubts)
+    reallocated: set[tuple[int, int]] = field(default_factory=set)
 
 
 async def take_in_passes(ask_all_copysets: Callable[[ClusterInventory], Awaitable[None]]) -> ClusterInventory:
     """Return the inventory of the first pass that reveals no further doubts. The argument fills in one pass."""
-    known = Doubts()
+    known: set[tuple[int, int]] = set()
     while True:
-        # The pass adds to `reallocated`, so it gets a copy, which is compared with the original below.
-        inventory = ClusterInventory(doubts=Doubts(set(known.reallocated), known.unanswered))
+        inventory = ClusterInventory(reallocated=set(known))
         await ask_all_copysets(inventory)
-        after_pass = Doubts(inventory.doubts.reallocated, known.unanswered.union(inventory.unreached))
-        if after_pass == known:
+        if inventory.reallocated == known:
             return inventory
-        known = after_pass
+        known = inventory.reallocated
 
 
 async def collect(
@@ -179,13 +162,13 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
     traces = inventory.volumes[part.volume]
     first_chunk = part.first_chunk
     segment_key = (part.volume, first_chunk)
-    has_record = _has_usable_record(tables, part, inventory.doubts.unanswered)
+    has_record = _has_usable_record(tables, part)
 
     # `generations` lists only the chunks that have been reallocated. The record may be from before that.
     if part.generations:
         traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
         if has_record:
-            inventory.doubts.reallocated.add(segment_key)
+            inventory.reallocated.add(segment_key)
 
     # A freed segment needs no new record, so its parts are set aside in `freed`. If one turns out to have data, the
     # record cannot be trusted, and all of them move to `found`, so that the segment is examined again.
@@ -196,19 +179,17 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
         traces.found[first_chunk] = traces.freed.pop(first_chunk)
 
     traces.has_data[first_chunk] = bool(part.written) or traces.has_data.get(first_chunk, False)
-    if not has_record or segment_key in inventory.doubts.reallocated:
+    if not has_record or segment_key in inventory.reallocated:
         traces.found.setdefault(first_chunk, {})[key] = part
 
 
-def _has_usable_record(tables: Tables, part: SegmentPart, unanswered: set[CopysetKey]) -> bool:
-    """Return whether the backup has a complete record of a segment, with no copyset among the `unanswered`."""
-    # An earlier restore has recorded such a segment without all of its copysets, which may answer now.
-    if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
-        return False
+def _has_usable_record(tables: Tables, part: SegmentPart) -> bool:
+    """Return whether the backup has a record of a segment that names no lost copyset, whose chunks may be replaced."""
     segment = find_record(tables, part.volume, part.first_chunk)
     if segment is None:
         return False
-    return not unanswered or unanswered.isdisjoint((segment.pool, copyset) for copyset in segment.copyset_ids())
+    lost = tables.lost_copysets
+    return not lost or not any((segment.pool, copyset) in lost for copyset in segment.copyset_ids())
 
 
 def find_record(tables: Tables, volume: int, first_chunk: int) -> SegmentRecord | None:

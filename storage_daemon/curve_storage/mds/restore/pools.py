@@ -36,19 +36,6 @@ def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     return sorted(key for key in unknown if key[0] not in tables.deleted_pools)
 
 
-def lost_with_unknown_contents(tables: Tables) -> list[CopysetKey]:
-    """Return the lost copysets that may have had segments which the records lack, and so must count as skipped.
-
-    These were given up during this restore, or during an earlier one whose findings have not been accepted.
-    """
-    current = tables.restore.id if tables.restore is not None else None
-    return [
-        key
-        for key, lost in tables.lost_copysets.items()
-        if lost.restore_id is not None and (lost.restore_id == current or restore_findings.has_skipped(tables))
-    ]
-
-
 def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:
     """Return the records to store for the unrecorded copysets that have a leader, or that need a rescue.
 
@@ -83,7 +70,7 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
             # With `established`, a missing replica counts as lost, instead of being created empty.
             copyset = CopysetRecord(pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=True)
             if isinstance(report, LeaderReport):
-                copyset = replace(copyset, rescue=find_forgotten_rescue(tables, report, recorded_epoch=1))
+                copyset = replace(copyset, rescue=find_forgotten_rescue(report, recorded_epoch=1))
             by_pool.setdefault(pool_id, []).append(copyset)
     return by_pool
 

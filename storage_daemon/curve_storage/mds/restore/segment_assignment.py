@@ -5,7 +5,7 @@ them is in use. That follows from their *serial numbers*, which increase with ea
 serial number of its last rollback (`first_serial`), and each snapshot the range of those that it includes.
 
 Between two rollbacks, a position normally gets only one segment. It gets another if an allocation has failed, or if an
-earlier restore had to do without the copysets of the first. Such segments are *rivals*, and the newest with data wins.
+earlier restore missed the first, whose disks were lost. Such segments are *rivals*, and the newest with data wins.
 
 For example, a volume gets snapshot 1 with the range 0 to 110, and snapshot 2 with 0 to 120. It is then rolled back with
 the serial numbers 130 and 140. A third rollback, with 150, was still unfinished when the metadata was lost:
@@ -54,16 +54,16 @@ class Assignment:
 class SegmentAssigner:
     """Assigns the segments of one volume.
 
-    `traces` is what the copysets have reported about the volume, and `unreached` are those that have not answered.
+    `traces` is what the copysets have reported about the volume, and `lost` are those without a survivor.
     """
 
     def __init__(
-        self, entry: EntryRecord, snapshots: SnapshotRanges, traces: VolumeTraces, unreached: Collection[CopysetKey]
+        self, entry: EntryRecord, snapshots: SnapshotRanges, traces: VolumeTraces, lost: Collection[CopysetKey]
     ) -> None:
         self._entry = entry
         self._snapshots = snapshots
         self._traces = traces
-        self._unreached = unreached
+        self._lost = lost
 
     def assign(self, segments: list[SegmentRecord]) -> Assignment:
         """Return the records for all segments that one position has had."""
@@ -86,6 +86,9 @@ class SegmentAssigner:
     def _choose_among(self, rivals: list[SegmentRecord], result: Assignment) -> None:
         """Add the records of rivals, which are given oldest first, to `result`."""
         with_data = [each for each in rivals if self._may_have_data(each)]
+        # One that no copyset reports was lost completely. An earlier restore may have put an older one in its place.
+        if any(self._traces.has_data.get(each.first_chunk) for each in rivals):
+            with_data = [each for each in with_data if each.first_chunk in self._traces.has_data]
         # If all are empty, the newest wins.
         kept = with_data or [rivals[-1]]
         winner = kept[-1]
@@ -126,9 +129,9 @@ class SegmentAssigner:
         return max((generation for part in parts for _, generation in part.generations), default=serial_of(segment))
 
     def _may_have_data(self, segment: SegmentRecord) -> bool:
-        """Return whether a segment has data, or may have some in a copyset that has not answered."""
+        """Return whether a segment has data, or may have had some in a lost copyset."""
         return self._traces.has_data.get(segment.first_chunk) or any(
-            (segment.pool, copyset) in self._unreached for copyset in set(segment.copyset_ids())
+            (segment.pool, copyset) in self._lost for copyset in set(segment.copyset_ids())
         )
 
     def _death_of(self, segment: SegmentRecord) -> int:

@@ -1,15 +1,15 @@
 """Correct one volume's segment records during a restore of the metadata. This module performs no I/O.
 
 `tables` has the records from the backup, which may be outdated. The copysets supply the truth: the volume's *facts*
-(the newest copy of its entry and snapshots) and its *traces* (which chunks they have). A copyset is *skipped* if it
-does not answer and the administrator has chosen to restore without it.
+(the newest copy of its entry and snapshots) and its *traces* (which chunks they have). `losses` tells what they
+may lack.
 
 A segment is identified by the ID of its first chunk. That ID contains its *index*, which is its position in the volume,
 and a *serial number*, which increases with each allocation. One index can have had several segments, for example
 because a rollback replaces all of them. Each index is handled on its own:
 
 1. Collect its segments: those that are *recorded* in the backup, and those that were *found* in the copysets without a
-   trusted record. A record is not trusted if, for example, an earlier restore may have moved its chunks elsewhere.
+   trusted record. A record is not trusted if, for example, it names a lost copyset.
 2. Let `segment_assignment` decide for each whether it belongs to the volume, only to its snapshots (it is *held*), or
    to nothing (it is *freed*).
 3. Compare the resulting records with the old ones.
@@ -21,24 +21,25 @@ snapshot with a number below the segment's `born`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
 
 from msgspec.structs import replace
 
 from curve_storage.mds.restore import found_segments
 from curve_storage.mds.restore.found_segments import FoundSegment
 from curve_storage.mds.restore.inventory import VolumeTraces, find_record
+from curve_storage.mds.restore.losses import Losses
 from curve_storage.mds.restore.segment_assignment import SegmentAssigner, serial_of
 from curve_storage.mds.restore.snapshot_ranges import SnapshotRanges
 from curve_storage.mds.state.records import (
     EtcdRecord,
-    FreedSegmentRecord,
     HeldSegmentRecord,
+    LostCopysetRecord,
     SegmentRecord,
 )
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.facts import VolumeFacts
+from curve_storage.units import CHUNKS_PER_SEGMENT
 
 
 class SegmentLayout:
@@ -49,35 +50,19 @@ class SegmentLayout:
     Attributes:
         puts: The records to store.
         deletes: The records to delete first.
-        incomplete: The first chunk of each segment in use that may have chunks in a skipped copyset.
+        lacks_chunks: A segment was kept although a copyset that answers lacks its chunks.
         is_ambiguous: The writer may know other chunks than were chosen: an index has several segments without data,
             or a chunk is in two copysets.
     """
 
-    def __init__(
-        self,
-        tables: Tables,
-        facts: VolumeFacts,
-        traces: VolumeTraces,
-        *,
-        has_skipped: bool = False,
-        unreached: Collection[CopysetKey] = (),
-        restored_serial: int = 0,
-    ) -> None:
-        """Start with no changes.
-
-        Args:
-            has_skipped: Copysets were skipped. Otherwise, what no copyset reports does not exist.
-            unreached: The skipped copysets, as far as they are known.
-            restored_serial: Segments with a lower serial number were allocated before the previous restore.
-        """
+    def __init__(self, tables: Tables, facts: VolumeFacts, traces: VolumeTraces, losses: Losses) -> None:
         self._tables = tables
         self._entry = facts.entry
         self._snapshots = SnapshotRanges(facts.snapshots)
         self._traces = traces
-        self._has_skipped = has_skipped
-        self._restored_serial = restored_serial
-        self._assigner = SegmentAssigner(facts.entry, self._snapshots, traces, {*unreached, *tables.lost_copysets})
+        self._losses = losses
+        lost = {*tables.lost_copysets, *losses.gaps.values()}
+        self._assigner = SegmentAssigner(facts.entry, self._snapshots, traces, lost)
         # The first chunks of all segments that a copyset has reported, with or without data.
         self._reported = traces.has_data.keys()
         # By index: the backup's held segments, and the first chunks of the segments without a trusted record.
@@ -89,7 +74,7 @@ class SegmentLayout:
             self._found[chunk_ids.index_of(first)].append(first)
         self.puts: list[EtcdRecord] = []
         self.deletes: list[EtcdRecord] = []
-        self.incomplete: set[int] = set()
+        self.lacks_chunks = False
         self.is_ambiguous = False
 
     def indices(self) -> list[int]:
@@ -110,7 +95,7 @@ class SegmentLayout:
         # A rollback sets `pending_clone` when it starts, and `first_serial` when it completes.
         if old is None or (old.first_serial, old.pending_clone) != (entry.first_serial, entry.pending_clone):
             return False
-        # The backup can lack a snapshot from before its own time, if an earlier restore skipped the newest facts.
+        # The backup can lack a snapshot from before its own time, if an earlier restore missed the newest facts.
         known = self._tables.snapshots.get(entry.id, ())
         return all(sn in known for sn in self._snapshots.numbers if sn < old.sn)
 
@@ -137,8 +122,12 @@ class SegmentLayout:
         new = [*assignment.records, *failed]
 
         self.is_ambiguous |= assignment.is_ambiguous or any(each.has_duplicates for each in found)
-        self.incomplete |= {each.record.first_chunk for each in found if self._may_be_incomplete(each)}
-        self.incomplete -= {each.first_chunk for each in new if isinstance(each, FreedSegmentRecord)}
+        partial = {each.record.first_chunk for each in found if not each.has_all_chunks}
+        for record in assignment.records:
+            segment = record.segment if isinstance(record, HeldSegmentRecord) else record
+            if isinstance(segment, SegmentRecord):
+                self.lacks_chunks |= segment.first_chunk in partial or self._is_unreported(segment)
+                self._record_gap(segment)
 
         old: list[EtcdRecord] = [present, *held] if present else [*held]
         # The backup may list a found segment as freed.
@@ -149,15 +138,21 @@ class SegmentLayout:
         """Return the segments of one index that exist in the copysets. A found one replaces its recorded version."""
         segments = [self._with_birth(each) for each in recorded if each.first_chunk not in self._traces.found]
         segments += [each.record for each in found if not self._is_failed_allocation(each)]
-        # The survivor of a rescued copyset may have missed an allocation, which the rescue then repeats.
-        if self._has_skipped or self._tables.rescuing:
-            return segments
-        # All copysets have answered, so a segment that none has reported does not exist. This happens if the backup is
-        # newer than the disks, because all machines were reverted to snapshots. A lost copyset reports nothing, but its
-        # segments must stay, or they would read as zeros.
-        return [
-            each for each in segments if each.first_chunk in self._reported or self._find_lost_chunks(each.first_chunk)
-        ]
+        # A segment can be unreported because the backup is newer than the disks, which were reverted to snapshots.
+        return [each for each in segments if each.first_chunk in self._reported or not self._losses.trusts_absence]
+
+    def _is_unreported(self, segment: SegmentRecord) -> bool:
+        """Return whether no copyset has reported a segment, although not all of its copysets are lost."""
+        keys = ((segment.pool, copyset) for copyset in segment.copyset_ids())
+        return segment.first_chunk not in self._reported and any(key not in self._tables.lost_copysets for key in keys)
+
+    def _record_gap(self, segment: SegmentRecord) -> None:
+        """Add a record for the lost copyset in which a segment's missing chunks were placed, if it has none."""
+        gap = self._losses.gaps.get(segment.pool)
+        if gap is None or gap in self._tables.lost_copysets or gap[1] not in segment.copyset_ids():
+            return
+        if (record := LostCopysetRecord(pool=gap[0], id=gap[1])) not in self.puts[:1]:
+            self.puts.insert(0, record)
 
     def _add_changes(self, *, old: list[EtcdRecord], new: list[EtcdRecord]) -> None:
         new_keys = {each.key for each in new}
@@ -168,7 +163,10 @@ class SegmentLayout:
         """Build the record of a found segment from the parts that its copysets have reported."""
         # All snapshots have lower numbers than the volume's `sn`, so the segment starts out in none of them.
         parts = self._traces.found[first_chunk]
-        lost = self._find_lost_chunks(first_chunk)
+        pool, _ = min(parts)
+        gap = self._losses.gaps.get(pool)
+        lost = dict.fromkeys(range(CHUNKS_PER_SEGMENT), gap) if gap else {}
+        lost |= self._find_lost_chunks(first_chunk)
         found = found_segments.rebuild(self._entry.id, first_chunk, parts, born=self._entry.sn, lost=lost)
         return found._replace(record=self._with_birth(found.record))
 
@@ -182,24 +180,8 @@ class SegmentLayout:
 
     def _is_failed_allocation(self, found: FoundSegment) -> bool:
         """Return whether a segment was never completely allocated, so that no client can have been told of it."""
-        # The missing chunks may be in a skipped copyset, or be still to come from an unfinished clone or rollback.
-        may_lack_chunks = self._has_skipped or self._assigner.is_pending(found.record)
-        # Data proves that the allocation was complete, although the survivor of a rescued copyset has missed it.
-        if self._tables.rescuing and self._traces.has_data[found.record.first_chunk]:
-            return False
-        return not found.has_all_chunks and not may_lack_chunks
-
-    def _may_be_incomplete(self, found: FoundSegment) -> bool:
-        """Return whether a skipped copyset may have some of a segment's chunks, or newer allocations of them."""
-        segment = found.record
-        # An unfinished clone or rollback will allocate all chunks of its segments again.
-        if not self._has_skipped or self._assigner.is_pending(segment):
-            return False
-        # An earlier restore may have given up the chunks that were found, and allocated them again elsewhere.
-        predates_last_restore = serial_of(segment) < self._restored_serial
-        # The allocation of a segment without data may have failed, and been repeated elsewhere.
-        is_empty = not self._traces.has_data[segment.first_chunk]
-        return not found.has_all_chunks or found.was_reallocated or predates_last_restore or is_empty
+        # The missing chunks of an unfinished clone or rollback are still to come.
+        return self._losses.trusts_absence and not found.has_all_chunks and not self._assigner.is_pending(found.record)
 
     def _with_birth(self, segment: SegmentRecord) -> SegmentRecord:
         """Return the segment with a `born` that makes it part of the first snapshot after its allocation.

@@ -17,33 +17,33 @@ loss, so that the restore reports what it may have held.
 from __future__ import annotations
 
 from curve_storage.mds.restore.pools import count_zones
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState
 
+UNKNOWN_POOL = 0
+"""Stands for the pools that were added after the backup, and of which no copyset has been reported."""
+
 
 def find_awaited(
     tables: Tables, monitor: ClusterMonitor, latest_chunkservers: set[int], latest_pools: set[int]
-) -> list[int]:
-    """Return the IDs of the silent chunkservers that could hold a whole copyset.
+) -> dict[int, set[int]]:
+    """Return the IDs of the silent chunkservers that could hold a whole copyset, by the ID of its pool.
 
     `latest_chunkservers` and `latest_pools` are the IDs that were in use when the metadata was lost. Every disk stores
     these lists, so they include what the backup lacks.
     """
     reported = _find_reported(monitor)
-    awaited: set[int] = set()
-    # A copyset that was both added and given up after the backup has left no trace except its lost disks. They still
-    # count in a restore that is repeated before its findings are accepted.
-    is_repeated = restore_findings.has_skipped(tables)
-    unaccounted = {each for each in tables.lost if is_repeated or not tables.chunkservers[each].is_loss_handled}
-    latest_chunkservers = latest_chunkservers | unaccounted | restore_findings.unknown_chunkservers(tables)
+    awaited: dict[int, set[int]] = {}
+    # A copyset that was both added and given up after the backup has left no trace except its lost disks.
+    unaccounted = {each for each in tables.lost if not tables.chunkservers[each].is_loss_handled}
+    latest_chunkservers = latest_chunkservers | unaccounted
 
     unknown_pools = latest_pools.difference(tables.pools, tables.deleted_pools)
-    if unknown_pools:
+    if unknown_pools and latest_chunkservers - reported:
         # Such a pool may have a single replica, on any chunkserver.
-        awaited |= latest_chunkservers - reported
+        awaited[UNKNOWN_POOL] = latest_chunkservers - reported
 
     # Nothing is known about these, so they may be in any pool and zone.
     unregistered = {each for each in latest_chunkservers if not _has_registered(tables, each)}
@@ -53,13 +53,8 @@ def find_awaited(
         silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
         could_hold_copyset = len(silent) >= pool.replicas and count_zones(tables, silent) >= pool.zones
         if could_hold_copyset:
-            awaited |= silent
-    return sorted(awaited)
-
-
-def find_unknown(tables: Tables, monitor: ClusterMonitor) -> set[int]:
-    """Return the chunkservers that were in use before this restore or an unaccepted one, and still have no record."""
-    return (monitor.used_before_restore - tables.chunkservers.keys()) | restore_findings.unknown_chunkservers(tables)
+            awaited[pool.id] = silent
+    return awaited
 
 
 def _has_registered(tables: Tables, chunkserver: int) -> bool:

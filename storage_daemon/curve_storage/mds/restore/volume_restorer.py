@@ -4,7 +4,7 @@
 include its *facts*, the copy of its records that a few copysets, its *homes*, keep. The rules are in `volumes` and
 `segments`, and this module does the I/O.
 
-    skipped copyset  It does not answer, and the administrator has chosen to continue without it.
+    gap              A copyset without a survivor may have had chunks that the backup lacks; see `losses`.
     rescued copyset  It continues from one replica, which may lack the latest facts (`tables.rescuing`).
     found segment    The copysets have it, and the backup has no record of it that can be trusted (`traces.found`).
     finding          A record that an administrator must review after the restore.
@@ -26,8 +26,9 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import InvalidArgument, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.restore import counters, volumes
+from curve_storage.mds.restore import volumes
 from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
+from curve_storage.mds.restore.losses import Losses
 from curve_storage.mds.restore.segments import SegmentLayout
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
@@ -40,11 +41,9 @@ from curve_storage.mds.state.records import (
     HomeRecord,
 )
 from curve_storage.mds.state.store import MAX_CHANGES
-from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.facts import VolumeFacts, digest_of
 from curve_storage.mds.volumes.namespace import Namespace
-from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import SEGMENT_SIZE
 
 _RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)
@@ -52,30 +51,22 @@ _CONCURRENT_VOLUMES = 8
 
 
 class VolumeRestorer:
-    """Restores the volumes of one inventory. `has_skipped` tells that facts and segments may be missing from it.
-
-    With `is_only_local`, all that was skipped is in local pools, so the writers of other volumes can continue.
-    """
+    """Restores the volumes of one inventory."""
 
     def __init__(
         self,
         context: MdsContext,
         caller: CopysetCaller,
-        version_guard: MetadataVersionGuard,
         namespace: Namespace,
         inventory: ClusterInventory,
-        *,
-        has_skipped: bool,
-        is_only_local: bool = False,
+        losses: Losses,
     ) -> None:
         self._context = context
         self._caller = caller
-        self._version_guard = version_guard
         self._namespace = namespace
         self._inventory = inventory
-        self._is_only_local = is_only_local
-        self._has_skipped = has_skipped
-        self._may_lack_facts = has_skipped or bool(context.tables.rescuing)
+        self._losses = losses
+        self._pools_with_gaps = {context.tables.pools[pool].name for pool in losses.gaps}
         self._rescued_pools = {context.tables.pools[pool].name for pool, _ in context.tables.rescuing}
 
     async def read_facts(self) -> dict[int, VolumeFacts]:
@@ -83,29 +74,30 @@ class VolumeRestorer:
         context = self._context
         tables = self._context.tables
         traces_of = self._inventory.volumes
-        # A volume of the backup that no copyset knows was removed since, provided that all copysets have answered and
+        trusts_absence = self._losses.trusts_absence
+        # A volume of the backup that no copyset knows was removed since, provided that no disk is lost and
         # that some of them must have known it. `traces_of` is a defaultdict, so the assignment adds empty traces.
         for entry in tables.entries.values():
             if not (entry.directory or entry.id in traces_of):
-                traces_of[entry.id].deleted = not self._may_lack_facts and volumes.must_have_traces(tables, entry)
+                traces_of[entry.id].deleted = trusts_absence and volumes.must_have_traces(tables, entry)
         restored = {}
         async for volume in cooperatively(sorted(traces_of), 20):
-            facts = volumes.latest_facts(tables, volume, traces_of[volume], has_skipped=self._may_lack_facts)
+            facts = volumes.latest_facts(tables, volume, traces_of[volume], trusts_absence=trusts_absence)
             if facts is None:
                 continue
             if traces_of[volume].deleted:
                 # Copysets learn of a removal only when it is permanent, and have then deleted some of the chunks.
                 entry = replace(self._namespace.as_trashed(facts.entry, facts.path), status=DELETING)
                 facts = VolumeFacts(entry, facts.path, [], [])
-            elif self._may_lack_facts and facts.entry.parent == TRASH_ID and facts.entry.status != DELETING:
-                # Its recovery may be recorded in a skipped copyset, so it gets the whole retention time again.
+            elif not trusts_absence and facts.entry.parent == TRASH_ID and facts.entry.status != DELETING:
+                # Its recovery may have been recorded on lost disks, so it gets the whole retention time again.
                 facts.entry = replace(facts.entry, deleted_ms=context.now_ms())
             restored[volume] = facts
         async for facts in cooperatively(restored.values(), 20):
             # These checks compare volumes with each other, so they need the facts of all. A group snapshot that looks
-            # incomplete is kept if copysets were skipped, because those may have the missing facts.
+            # incomplete is kept if disks are lost, because those may have had the missing facts.
             volumes.settle_references(facts, restored)
-            if not self._may_lack_facts:
+            if trusts_absence:
                 volumes.hide_partial_groups(facts, restored)
         return restored
 
@@ -148,26 +140,26 @@ class VolumeRestorer:
         if last_segment_start >= entry.size:
             entry = replace(entry, size=last_segment_start + SEGMENT_SIZE)
         if not traces.deleted:
-            entry = await self._fence(entry, traces, is_ambiguous=layout.is_ambiguous)
+            entry = await self._mark_for_repair(entry, layout)
+            entry = await self._fence(entry, traces, is_ambiguous=layout.is_ambiguous or layout.lacks_chunks)
         await self._store_volume(entry, facts, traces, layout)
 
     async def _lay_out_segments(self, facts: VolumeFacts, traces: VolumeTraces) -> SegmentLayout:
         """Return which segment records to store (`puts`) and delete (`deletes`) so that they match the copysets."""
-        # An earlier restore may have given up a segment and allocated it again, so the layout must know which segments
-        # predate that restore. Each has a *serial number*, in the order of allocation. The restore has encoded the next
-        # one in the version of the metadata (the *stamp*) that the disks report.
-        restored_serial = counters.serial_in_stamp(self._version_guard.latest)
-        layout = SegmentLayout(
-            self._context.tables,
-            facts,
-            traces,
-            has_skipped=self._has_skipped,
-            unreached=self._inventory.unreached if self._has_skipped else (),
-            restored_serial=restored_serial,
-        )
+        layout = SegmentLayout(self._context.tables, facts, traces, self._losses)
         async for index in cooperatively(layout.indices(), 50):
             layout.place(index)
         return layout
+
+    async def _mark_for_repair(self, entry: EntryRecord, layout: SegmentLayout) -> EntryRecord:
+        """Return a volume, marked for the rescue to allocate and report its chunks if the copysets lack some."""
+        context = self._context
+        stored = context.tables.entries.get(entry.id, entry)
+        if not (layout.lacks_chunks or stored.needs_repair):
+            return entry
+        # The mark precedes the segments, because a repeated run would trust their records.
+        await context.state.commit(replace(stored, needs_repair=True))
+        return replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
 
     async def _update_from_traces(self, entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
         """Return a volume with the newest snapshot number and data key, and ready to repeat an interrupted clone."""
@@ -177,7 +169,7 @@ class VolumeRestorer:
         entry = volumes.with_latest_key(entry, traces)
         entry = without_lost_key(context, entry, context.tables.entries.get(entry.id))
         if (pending := entry.pending_clone) is not None:
-            # The interrupted attempt may have allocated the same chunks in skipped copysets. The higher *generation* of
+            # The interrupted attempt may have allocated the same chunks in other copysets. The higher *generation* of
             # the repeated attempt makes its chunks the valid ones.
             pending = replace(pending, generation=await chunk_ids.reserve(context))
             entry = replace(entry, pending_clone=pending)
@@ -188,7 +180,7 @@ class VolumeRestorer:
 
         The volume first gets a new epoch, which forces its writer to open it again, in four cases:
 
-        - Copysets were skipped, so the writer may use segments that the restore has not seen.
+        - Its pool has a gap, so the writer may use segments that the restore has not seen.
         - `is_ambiguous` is set: the restore has chosen between several allocations, and the writer may know another.
         - A copyset has seen a higher epoch than the facts have, so there is a writer that the facts do not describe.
         - A copyset of its pool is being rescued. It then cannot be opened until the rescue has fenced its holder too.
@@ -201,24 +193,23 @@ class VolumeRestorer:
         # The backup and the survivors may both lack a segment, so the volume may have used any copyset of its pool.
         if is_rescued := entry.pool in self._rescued_pools or not used.isdisjoint(context.tables.rescuing):
             entry = replace(entry, needs_repair=True)
-        may_lack_segments = self._has_skipped and (is_local_pool(entry.pool) or not self._is_only_local)
-        if is_rescued or may_lack_segments or is_ambiguous or traces.epoch > entry.epoch:
+        if is_rescued or entry.pool in self._pools_with_gaps or is_ambiguous or traces.epoch > entry.epoch:
             entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
             # A new epoch must reach every copyset that has a segment of the volume or of its snapshots (*layers*).
             copysets.update(context.tables.copysets_with_layers(entry.id))
             context.on_event("volume_fenced", {"volume": entry.id, "epoch": entry.epoch})
         # Epoch 1 is the first, so it has no earlier writer to fence.
         if entry.epoch > 1:
-            reachable = sorted(copysets.difference(self._inventory.unreached))
+            reachable = sorted(copysets - context.tables.lost_copysets.keys())
             await self._caller.fence(entry.id, entry.epoch, reachable, context.config.fence_timeout)
         return entry
 
     def _rebuild_home(self, volume: int, traces: VolumeTraces) -> HomeRecord:
         """Return the record of the copysets that have a volume's facts, including those that the inventory shows."""
         home = self._context.tables.homes.get(volume, HomeRecord(volume=volume))
-        # If the backup knows of newer facts than were found, a skipped copyset may still have them. The backup's
+        # If the backup knows of newer facts than were found, lost disks may have had them. The backup's
         # version then stays, so that `volumes.latest_facts` keeps preferring the backup to the older facts.
-        if traces.version >= home.version or not self._may_lack_facts:
+        if traces.version >= home.version or self._losses.trusts_absence:
             home = replace(home, version=traces.version, digest=digest_of(traces.facts))
         return replace(home, copysets=tuple(dict.fromkeys((*home.copysets, *sorted(traces.homes)))))
 
@@ -234,13 +225,6 @@ class VolumeRestorer:
         records: list[EtcdRecord] = [entry, *facts.snapshots, *writers, self._rebuild_home(volume, traces)]
         obsolete = self._obsolete_records(volume, kept=records)
 
-        # The finding keeps clients away from incomplete segments, so it is stored before them and deleted after them.
-        incomplete = self._incomplete_segments(volume, traces, layout)
-        if incomplete and not traces.deleted:
-            await context.state.commit(restore_findings.data_skipped(volume, facts.path or str(volume), incomplete))
-        elif restore_findings.incomplete_segments(tables, volume):
-            obsolete.append(tables.findings[restore_findings.DATA_SKIPPED, volume])
-
         # The entry must follow the segments. The layout examines all old segment records if the stored entry lacks a
         # rollback that the facts have. With the new entry stored, a repeated run could leave them uncorrected.
         await delete_in_batches(context, layout.deletes)
@@ -253,17 +237,6 @@ class VolumeRestorer:
         kept_keys = {each.key for each in kept}
         stored: list[EtcdRecord] = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
         return [each for each in stored if each.key not in kept_keys]
-
-    def _incomplete_segments(self, volume: int, traces: VolumeTraces, layout: SegmentLayout) -> set[int]:
-        """Return the first chunk of each segment that may have chunks in a skipped copyset.
-
-        The record of such a segment names a substitute copyset, which does not have those chunks.
-        """
-        if not self._has_skipped:
-            return set()
-        # A segment that an earlier restore has left incomplete remains so, unless this one has examined it again.
-        earlier = restore_findings.incomplete_segments(self._context.tables, volume)
-        return layout.incomplete | earlier.difference(traces.found)
 
     async def _assign_path(self, entry: EntryRecord, path: str) -> EntryRecord:
         """Return the volume placed at `path` or, if that is empty or taken, in /lost+found with a finding."""

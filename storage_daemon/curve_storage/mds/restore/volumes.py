@@ -21,16 +21,15 @@ from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.volumes.facts import VolumeFacts
 
 
-def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipped: bool) -> VolumeFacts | None:
+def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, trusts_absence: bool) -> VolumeFacts | None:
     """Return the metadata (facts) from which to restore a volume, or None if nothing is left of the volume.
 
     The copy that the copysets store is preferred. If that is lost, the metadata backup is used. If the backup lacks the
-    volume too, but its segments were found, the result has no path. `has_skipped` tells that the administrator has
-    chosen to restore without some copysets that do not answer.
+    volume too, but its segments were found, the result has no path. See `losses` for `trusts_absence`.
     """
     home = tables.homes.get(volume)
-    # If the backup knows of a higher version of the facts than was found, a skipped copyset may have it.
-    is_backup_newer = has_skipped and home is not None and home.version > traces.version
+    # If the backup knows of a higher version of the facts than was found, a lost disk may have had it.
+    is_backup_newer = not trusts_absence and home is not None and home.version > traces.version
     if traces.facts and not is_backup_newer:
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:

@@ -62,8 +62,8 @@ class SnapshotCleaner:
 
     async def run_once(self) -> None:
         # The records may lack the newest snapshots while the metadata is being restored from a backup, and afterwards
-        # if the restore has skipped copysets that did not answer. A cut would then delete those snapshots.
-        if self._tables.restore is not None or restore_findings.has_skipped(self._tables):
+        # if they were recorded on lost disks. A cut would then delete those snapshots.
+        if self._tables.restore is not None or restore_findings.may_miss_data(self._tables):
             return
         # Hidden snapshots can last for years, so a volume is examined only after a change, or while it has work left.
         async for volumes in batches(sorted({*self._tables.changed_layered, *self.blocked}), _CONCURRENT_VOLUMES):

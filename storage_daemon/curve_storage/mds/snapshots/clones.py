@@ -99,8 +99,7 @@ class Clones:
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
-        # If a restore of the metadata has skipped unreachable copysets, the source's records may lack segments.
-        restore_findings.check_nothing_skipped(self._tables, "create the clone")
+        restore_findings.check_nothing_missing(self._tables, "create the clone")
         if (entry := self._find_existing(volume, sn, target)) is not None:
             await self._pending_clones.complete(entry.id, timeout)
             return self._namespace.find_volume("", entry.id)

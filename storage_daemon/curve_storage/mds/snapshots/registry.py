@@ -252,7 +252,7 @@ class Snapshots:
         where = self._tables.path(entry)
         # If a restore of the metadata went on without some copysets, the volume's records may lack segments or
         # snapshots.
-        restore_findings.check_nothing_skipped(self._tables, "take a snapshot")
+        restore_findings.check_nothing_missing(self._tables, "take a snapshot")
         # Only the replication that holds a standby volume may take snapshots of it.
         if holder is None:
             standby.check_not_held(entry.holder, "take a snapshot, a clone or a backup of", where)

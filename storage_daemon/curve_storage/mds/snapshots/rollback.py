@@ -56,8 +56,7 @@ class Rollbacks:
             FailedPrecondition: The volume holds the objects of a file system.
             Unavailable: A copyset did not answer in time. The rollback may be completed in the background.
         """
-        # If a restore of the metadata has skipped unreachable copysets, the volume's records may lack segments.
-        restore_findings.check_nothing_skipped(self._tables, "roll back the volume")
+        restore_findings.check_nothing_missing(self._tables, "roll back the volume")
         async with self._context.locks.hold(volume):
             is_retry = bool(request_id) and request_id == self._find_volume(volume).rollback_id
             if not is_retry:

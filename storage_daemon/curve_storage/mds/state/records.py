@@ -14,8 +14,7 @@ version are preserved when a record is rewritten. Data that must stop an older v
 table.
 
 Many fields exist only for a *restore*, which rebuilds these records from a backup of etcd and from what the copysets
-hold. It *skips* the copysets that do not answer, if the administrator tells it to. The *instant restore* of one volume
-from its backup (`PendingRestore`) is unrelated.
+hold. The *instant restore* of one volume from its backup (`PendingRestore`) is unrelated.
 """
 
 from __future__ import annotations
@@ -468,7 +467,6 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         kind: The kind of that pool, BLOCK or META.
         kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
             itself is recognized; see `topology.disk_rollback`.
-        may_return: Unused. It remains because stored fields are never removed.
         process: Its number among the processes of its disk.
         first_process_id: The ID of the first of those, or 0 if it is the first.
         name: The daemon's configured name. An empty disk in the place of this one registers with the same.
@@ -495,7 +493,6 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     level: int = OLDEST
     kind: int = BLOCK
     kept_ms: int = 0
-    may_return: bool = False
     process: int = 1
     first_process_id: int = 0
     name: str = ""
@@ -539,7 +536,6 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         scatter_width: The lowest scatter width among its chunkservers when it was created. A chunkserver's scatter
             width is the number of others with which it shares a copyset.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
-        abandoned: Unused. It remains because stored fields are never removed.
         zones: The number of zones that each of its copysets must span.
         requested_scatter: The scatter width that was asked for, or 0.
         deleting: Its deletion has begun, and nothing new is placed in it.
@@ -556,7 +552,6 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     grows: bool = False
     kind: int = BLOCK
     deleting: bool = False
-    abandoned: bool = False
     deleted: bool = False
     """The pool has been deleted, and this record is only a tombstone; see `pool_deletion`."""
 
@@ -617,14 +612,14 @@ class LostCopysetRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Attributes:
         successor: The ID of the empty copyset that has taken its place in the pool, or 0 if there is none yet.
-        restore_id: The restore of the metadata during which it was given up, if any. It may then have had segments that
-            the records lack.
+        has_unknown_contents: It was given up during a restore of the metadata, which has yet to report that it may have
+            had segments that the records lack.
     """
 
     pool: int
     id: int
     successor: int = 0
-    restore_id: int | None = None
+    has_unknown_contents: bool = False
 
     @property
     def key(self) -> str:
@@ -766,12 +761,10 @@ class RestoreRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         id: The ID of the restore request.
         loading: The records of the backup have not all been written yet.
-        skip_unreachable: The administrator has chosen to continue without the copysets that do not answer.
     """
 
     id: int
     loading: bool = False
-    skip_unreachable: bool = False
 
     @property
     def key(self) -> str:
@@ -785,8 +778,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
         id: The ID of the affected volume, pool, chunkserver or file system.
         partitions, store_table, key_record: The partitions, the object stores and the wrapped data key that the
             metaservers have for a file system without a record.
-        segments: The first chunk of each of the volume's segments that may have chunks in a skipped copyset.
-        lacks_key: The file system is encrypted, but partition 0, which has its key record, was skipped.
+        lacks_key: The file system is encrypted, but partition 0, which has its key record, is lost.
     """
 
     kind: str
@@ -794,7 +786,6 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     message: str
     partitions: tuple[tuple[int, int], ...] = ()
     store_table: bytes = b""
-    segments: frozenset[int] = frozenset()
     key_record: bytes = b""
     lacks_key: bool = False
 

@@ -24,9 +24,9 @@ from curve_storage.mds.state.tables import CopysetKey
 async def give_up(context: MdsContext, keys: Iterable[CopysetKey]) -> None:
     """Record that these copysets are permanently lost. The caller must hold the topology lock."""
     tables = context.tables
-    restore_id = tables.restore.id if tables.restore is not None else None
+    is_restoring = tables.restore is not None
     async for batch in batches(sorted(keys), MAX_CHANGES // 2):
-        lost = [LostCopysetRecord(pool=pool, id=number, restore_id=restore_id) for pool, number in batch]
+        lost = [LostCopysetRecord(pool=pool, id=number, has_unknown_contents=is_restoring) for pool, number in batch]
         await context.state.commit(*lost, delete=[tables.copysets[key] for key in batch])
         context.operations.cancel(batch, "the copyset is lost", context.clock.monotonic())
         context.on_event("copysets_lost", {"copysets": [f"{pool}/{number}" for pool, number in batch]})

@@ -19,7 +19,7 @@ import msgspec
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
-from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.operations import ChangeState, LeaderReport
 
 
@@ -42,19 +42,19 @@ def _updated_record(context: MdsContext, chunkserver: int, key: CopysetKey) -> C
     report = context.monitor.leaders.get(key)
     if report is not None and report.leader == chunkserver and report.voters and _supersedes(report, record):
         members = tuple(sorted(report.voters))
-        rescue = record.rescue or find_forgotten_rescue(context.tables, report, record.epoch)
+        rescue = record.rescue or find_forgotten_rescue(report, record.epoch)
         changed = msgspec.structs.replace(record, members=members, epoch=report.epoch, established=True, rescue=rescue)
     elif not record.established and set(record.members).issubset(context.monitor.holders.get(key, ())):
         changed = msgspec.structs.replace(record, established=True)
     return None if changed == record else changed
 
 
-def find_forgotten_rescue(tables: Tables, report: LeaderReport, recorded_epoch: int) -> PendingRescue | None:
+def find_forgotten_rescue(report: LeaderReport, recorded_epoch: int) -> PendingRescue | None:
     """Return the rescue that a copyset has had since `recorded_epoch`, which means that the metadata predates it.
 
     It may not have finished, so its remaining steps must be repeated. Until then, the copyset may lack allocations.
     """
-    if tables.lost and report.epoch >= recorded_epoch + EPOCH_JUMP:
+    if report.epoch >= recorded_epoch + EPOCH_JUMP:
         return PendingRescue(report.leader, report.epoch, report.term)
     return None
 
@@ -62,10 +62,11 @@ def find_forgotten_rescue(tables: Tables, report: LeaderReport, recorded_epoch: 
 def may_have_forgotten_rescue(context: MdsContext, key: CopysetKey) -> bool:
     """Return whether a copyset's record may lack a rescue, because its leader's report has not been stored yet."""
     record = context.tables.copysets.get(key)
-    if not context.tables.lost or record is None or record.rescue is not None:
+    # This cannot depend on `tables.lost`, because that leader may be the only disk that remembers the loss.
+    if record is None or record.rescue is not None:
         return False
     report = context.monitor.leaders.get(key)
-    return report is None or find_forgotten_rescue(context.tables, report, record.epoch) is not None
+    return report is None or find_forgotten_rescue(report, record.epoch) is not None
 
 
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:

@@ -74,9 +74,8 @@ class Cuts:
         `FactRecorder`. For a snapshot of a group of volumes, `hold_ms` makes the copysets delay their replies to the
         volume's writes for that long, or until `release`.
         """
-        # A restore of the metadata may have skipped unreachable copysets. A snapshot that only their facts record is
-        # then missing from `cut.live`, so the cut would delete it.
-        restore_findings.check_nothing_skipped(self._context.tables, "change the snapshots of a volume")
+        # The cut would delete a snapshot that only lost disks and a newer backup of the metadata have recorded.
+        restore_findings.check_nothing_missing(self._context.tables, "change the snapshots of a volume")
         requests = {
             key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
         }

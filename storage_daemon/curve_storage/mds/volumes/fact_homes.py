@@ -42,9 +42,9 @@ class FactHomes:
         `homes` are its homes that have a copyset record, and `silent` those that have just failed to answer.
         """
         usable = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
-        if entry.id in self._tables.homes and restore_findings.has_skipped(self._tables):
-            # A restore of the metadata has continued without some copysets. If one of those is a home, it may have
-            # newer facts than the MDS, with snapshots that the MDS does not know. New facts would supersede them.
+        if entry.id in self._tables.homes and restore_findings.may_miss_data(self._tables):
+            # A lost home may have had newer facts, which a newer backup of the metadata can still bring back. Facts
+            # that are sent now would supersede them.
             return usable if self._are_all_homes_available(entry.id, homes) else []
         needs_new_home = not usable or len(homes) < COPIES
         if needs_new_home and len(homes) < _MAX_HOMES:
@@ -54,7 +54,7 @@ class FactHomes:
     def _are_all_homes_available(self, volume: int, homes: tuple[CopysetKey, ...]) -> bool:
         """Return whether every copyset that may have the volume's facts is known and available."""
         recorded = self._tables.homes[volume].copysets
-        # A volume normally has `COPIES` homes. If fewer are recorded, the restore may have skipped the other one.
+        # A volume normally has `COPIES` homes. If fewer are recorded, the other one may be lost.
         if len(homes) < COPIES:
             return False
         # `homes` leaves out those whose copyset has no record, and which therefore cannot be reached.

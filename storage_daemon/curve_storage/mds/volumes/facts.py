@@ -8,8 +8,7 @@ The facts are recorded after the change in etcd, but before anything relies on i
 a copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which
 the MDS could have crashed, and a restore continues from there.
 
-A restore has *skipped* copysets if it has continued without some that did not answer. Until an administrator resolves
-that, they may have newer facts than the MDS knows.
+A restore may miss facts that were on lost disks. Until that is accepted, a newer backup can bring them back.
 """
 
 from __future__ import annotations
@@ -127,11 +126,11 @@ class FactRecorder:
             if clock.monotonic() >= deadline or self._has_lost_all_disks(volume):
                 break
             await asyncio.sleep(_RETRY_SECONDS)
-        if restore_findings.has_skipped(self._tables):
+        if restore_findings.may_miss_data(self._tables):
             raise Unavailable(
-                "cannot change the volume: its record may be in copysets that a restore of the metadata has skipped",
+                "cannot change the volume: a restore of the metadata may have missed its record on lost disks",
                 where=f"volume {volume}",
-                todo=restore_findings.SKIPPED_REMEDY,
+                todo=restore_findings.MISSING_REMEDY,
             )
         raise Unavailable(
             "cannot record the change of the volume on the chunkservers: no copyset of its pool answers",
@@ -186,8 +185,8 @@ class FactRecorder:
             chosen = self._context.rng.sample(chosen, _VOLUMES_PER_RUN)
         async for volumes in batches(chosen, _CONCURRENT_VOLUMES):
             await gather_all([self._catch_up(volume) for volume in volumes])
-        # After a restore has skipped copysets, a volume without an entry may be one that only those know.
-        if self._removed and not restore_findings.has_skipped(tables):
+        # A volume without an entry may be one that a restore has missed.
+        if self._removed and not restore_findings.may_miss_data(tables):
             async for volumes in batches(sorted(self._removed), _CONCURRENT_VOLUMES):
                 await gather_all([self._finish_removal(volume) for volume in volumes])
 

@@ -77,7 +77,7 @@ class LossAcceptance:
     def _check_may_accept(self, entry: EntryRecord) -> None:
         tables = self._tables
         where = tables.path(entry)
-        restore_findings.check_nothing_skipped(tables, "accept the loss")
+        restore_findings.check_nothing_missing(tables, "accept the loss")
         # The zeros would appear in all snapshots at once, so the replication would never send them as a change.
         if entry.labels.get(REPLICATION_LABEL) and not entry.is_deleted:
             raise FailedPrecondition(

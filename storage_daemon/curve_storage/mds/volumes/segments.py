@@ -1,8 +1,7 @@
 """Look up the segments of volumes, and allocate them on first write.
 
-A segment's *index* is its position in the volume, in GiB. A restore of the metadata has *skipped* copysets if it has
-continued without some that did not answer. Those may hold segments that the records lack, so "not allocated", which a
-client reads as zeros, cannot be answered until an administrator has resolved that.
+A segment's *index* is its position in the volume, in GiB. Lost disks may have held segments that restored metadata
+lacks. "Not allocated", which a client reads as zeros, is then not answered until an administrator has accepted that.
 
 A volume's *epoch* increases when it passes to another node. To *fence* is to tell copysets the epoch, after which they
 reject the writes of earlier ones.
@@ -70,7 +69,7 @@ class Segments:
         """Return the segment that contains `offset`, or None if it is not allocated.
 
         Raises:
-            Unavailable: The segment may be in a copyset that a restore has skipped, and that has not been given up.
+            Unavailable: A restore of the metadata may have missed the segment, and that has not been accepted.
         """
         entry = self._namespace.find_volume("", volume)
         check_node(entry, node)
@@ -81,15 +80,11 @@ class Segments:
         """Return the segment that contains `offset`, or None. Unlike `get`, this checks neither volume nor caller."""
         tables = self._context.tables
         segment = tables.segments_of(entry.id).get(offset // SEGMENT_SIZE)
-        incomplete = restore_findings.incomplete_segments(tables, entry.id)
-        # A recorded segment is uncertain too if the restore found only some of its chunks. Its record then names
-        # substitute copysets for the others.
-        is_uncertain = restore_findings.has_skipped(tables) if segment is None else segment.first_chunk in incomplete
-        if is_uncertain:
+        if segment is None and restore_findings.may_miss_data(tables):
             raise Unavailable(
-                f"cannot tell whether offset {offset} has data, because a restore of the metadata has skipped copysets",
+                f"cannot tell whether offset {offset} has data, because the metadata was restored without lost disks",
                 where=tables.path(entry),
-                todo=restore_findings.SKIPPED_REMEDY,
+                todo=restore_findings.MISSING_REMEDY,
             )
         return segment
 

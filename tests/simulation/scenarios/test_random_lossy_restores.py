@@ -1,21 +1,20 @@
-"""Test random sequences of writes, snapshots, clones, and restores of the metadata that may skip a copyset."""
+"""Test random sequences of writes, snapshots, clones, and restores of the metadata that may lose a copyset."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from contextlib import suppress
+from contextlib import ExitStack
 from itertools import chain
 
 import pytest
 
-from curve_storage.errors import CurveError
-from curve_storage.proto import mds_pb2, metadata_pb2
+from curve_storage.proto import mds_pb2
 from curve_storage.units import CHUNK_SIZE, GiB
 from tests.simulation.cluster import world
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
 from tests.simulation.cluster.steady_load import retry_until_ready
-from tests.simulation.scenarios.test_metadata_restores import restore_skipping, unreachable
+from tests.simulation.scenarios.test_metadata_restores import destroyed, give_up, restore_without_accepting
 from tests.simulation.scenarios.test_snapshot_operations import read_everything
 
 pytestmark = pytest.mark.timeout(600)
@@ -25,7 +24,8 @@ ANYTHING = "?"
 class RandomHistory:
     """Performs random steps. `contents` is what each volume and snapshot must contain; `ANYTHING` is a wildcard."""
 
-    def __init__(self, admin: Administrator, rng: random.Random) -> None:
+    def __init__(self, admin: Administrator, rng: random.Random, losses: ExitStack) -> None:
+        self.losses = losses
         self.admin = admin
         self.rng = rng
         self.contents: dict[str, str] = {}
@@ -94,11 +94,11 @@ class RandomHistory:
     async def restore(self) -> None:
         if self.rng.random() < 0.3:
             await self.admin.crash_during_request(self.rng.choice(self.admin.world.chunkservers).process.name)
-        await self.admin.restore_metadata(await self.choose_backup())
-        await self.admin.settle()
+        # A backup can have a segment that was lost completely, whose loss must then be accepted again.
+        await give_up(self.admin, await self.choose_backup())
         await self.check()
 
-    def without_blocks_in(self, lost: tuple[int, int], name: str, *, whole_segments: bool = False) -> str:
+    def without_blocks_in(self, lost: tuple[int, int], name: str) -> str:
         """Return the contents of a volume or snapshot, with `ANYTHING` for the blocks that a copyset may hold."""
         tables = self.admin.tables
         blocks = list(self.contents[name])
@@ -107,59 +107,29 @@ class RandomHistory:
         for segment in chain(tables.segments_of(volume).values(), tables.held_segments(volume) if is_snapshot else ()):
             copysets = segment.copyset_ids()
             for block, offset in enumerate(OFFSETS):
-                holders = copysets if whole_segments else [copysets[offset % GiB // CHUNK_SIZE]]
-                if offset // GiB == segment.index and set(holders) == {lost[1]}:
+                if offset // GiB == segment.index and copysets[offset % GiB // CHUNK_SIZE] == lost[1]:
                     blocks[block] = ANYTHING
         return "".join(blocks)
 
-    async def skip_copyset(self) -> None:
-        """Restore without a copyset, perhaps give up its data and go on without it, and then let it return."""
+    async def lose_copyset(self) -> None:
+        """Restore without a copyset, perhaps twice, and accept its loss."""
         admin = self.admin
-        rng = self.rng
-        lost = rng.choice(sorted(admin.tables.copysets))
-        ending = rng.choice(["return", "interrupt", *["accept"] * 3])
-        print("skip", lost, ending)
+        lost = self.rng.choice(sorted(admin.tables.copysets))
+        print("lose", lost)
         # Both homes get the newest facts, so that none are lost with one copyset.
         for path in self.volumes():
             await admin.write(path, "....")
         await admin.settle()
         await asyncio.sleep(2)
-        remaining = {name: self.without_blocks_in(lost, name) for name in self.contents}
-        # A segment that was missing completely may come back.
-        unsteady = {name: self.without_blocks_in(lost, name, whole_segments=True) for name in self.contents}
+        self.contents = {name: self.without_blocks_in(lost, name) for name in self.contents}
         backup = await self.choose_backup()
-        with unreachable(lost):
-            await restore_skipping(admin, backup)
-            if ending != "return":
-                self.contents = remaining
-                await self.accept(interrupt=ending == "interrupt")
-            if ending == "accept" and not any(
-                lost in admin.tables.copysets_with_layers(v) for v in admin.tables.entries
-            ):
-                await self.pin(unsteady)
-                for _ in range(rng.randrange(4)):
-                    await self.change()
-                return
-        if ending == "accept":
-            await self.pin(unsteady)
-        else:
-            await self.restore()
-
-    async def accept(self, *, interrupt: bool) -> None:
-        admin = self.admin
-        request = metadata_pb2.AcceptRequest()
-        if not interrupt:
-            await admin.call(admin.mds.metadata.Accept, request)
-            return
-        with unreachable(self.rng.choice(sorted(admin.tables.copysets))), suppress(CurveError):
-            await admin.mds.metadata.Accept(request, timeout=2)
-
-    async def pin(self, unsteady: dict[str, str]) -> None:
-        """Require that the blocks that were given up keep what they read as now, unless they are `unsteady`."""
-        await self.admin.settle()
-        for name, found in (await self.check()).items():
-            pairs = zip(unsteady[name], found, strict=True)
-            self.contents[name] = "".join(ANYTHING if old == ANYTHING else new for old, new in pairs)
+        self.losses.enter_context(destroyed(lost))
+        if self.rng.random() < 0.3:
+            await restore_without_accepting(admin, backup)
+            backup = await self.choose_backup()
+        await give_up(admin, backup)
+        # The blocks that were given up must keep what they read as now.
+        self.contents = await self.check()
 
 
 @pytest.mark.slow
@@ -173,9 +143,9 @@ def test_only_data_that_was_given_up_is_lost(
         await retry_until_ready(lambda: admin.mds.topology.CreatePool(pool, timeout=10))
 
     async def scenario(admin: Administrator) -> None:
-        history = RandomHistory(admin, rng := random.Random(f"{seed} {copysets} {per_segment}"))
+        history = RandomHistory(admin, rng := random.Random(f"{seed} {copysets} {per_segment}"), losses)
         await history.change()
-        steps = [history.change, history.change, history.restore, history.skip_copyset, history.skip_copyset]
+        steps = [history.change, history.change, history.restore, history.lose_copyset]
         for _ in range(14):
             await rng.choice(steps)()
         await history.restore()
@@ -183,4 +153,5 @@ def test_only_data_that_was_given_up_is_lost(
     # The simulated MDS spreads each segment over this many copysets.
     monkeypatch.setattr(world, "CHUNKS_PER_SEGMENT", per_segment)
     monkeypatch.setattr(Administrator, "prepare", create_pool)
-    run_scenario(scenario, pool_files=200)
+    with ExitStack() as losses:
+        run_scenario(scenario, pool_files=200)
