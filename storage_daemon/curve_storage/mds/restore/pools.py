@@ -24,7 +24,7 @@ from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecor
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.memberships import find_forgotten_rescue
 from curve_storage.mds.view.operations import LeaderReport
-from curve_storage.mds.view.reports import ClusterMonitor, ReplicaReport
+from curve_storage.mds.view.reports import ClusterMonitor, DiskState, ReplicaReport
 from curve_storage.model.pool_names import local_pool_name, split_pool_name
 
 
@@ -37,7 +37,7 @@ def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
 
 
 def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:
-    """Return the records to store for the unrecorded copysets that have a leader, or that need a rescue.
+    """Return the records to store for the unrecorded copysets that have a leader, need a rescue, or are new.
 
     Each pool precedes its copysets.
     """
@@ -68,7 +68,10 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
         if (report := _find_membership(tables, monitor, (pool_id, copyset_id))) is not None:
             members = tuple(sorted(report.voters))
             # With `established`, a missing replica counts as lost, instead of being created empty.
-            copyset = CopysetRecord(pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=True)
+            is_new = _is_being_created(tables, monitor, (pool_id, copyset_id))
+            copyset = CopysetRecord(
+                pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=not is_new
+            )
             if isinstance(report, LeaderReport):
                 copyset = replace(copyset, rescue=find_forgotten_rescue(report, recorded_epoch=1))
             by_pool.setdefault(pool_id, []).append(copyset)
@@ -78,13 +81,33 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
 def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> LeaderReport | ReplicaReport | None:
     """Return the report with a copyset's members: its leader's, or the newest if a voter was declared lost.
 
-    Such a copyset may get a leader only through a rescue, which needs its record.
+    Such a copyset may get a leader only through a rescue, which needs its record. So does one that is being created.
     """
     if key in monitor.leaders:
         return monitor.leaders[key]
     reports = (monitor.servers[holder].replicas[key] for holder in sorted(monitor.holders[key]))
     newest = max(reports, key=lambda report: report.epoch)
-    return None if tables.lost.isdisjoint((*newest.voters, *newest.outgoing)) else newest
+    has_lost_voter = not tables.lost.isdisjoint((*newest.voters, *newest.outgoing))
+    return newest if has_lost_voter or _is_being_created(tables, monitor, key) else None
+
+
+def _is_being_created(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> bool:
+    """Return whether all members of a copyset have listed their replicas, and none has ever had an entry of its log."""
+    reports = [monitor.servers[holder].replicas[key] for holder in monitor.holders[key]]
+    if key in monitor.leaders or any(each.last_index or each.corrupt or each.epoch != 1 for each in reports):
+        return False
+    voters = {voter for each in reports for voter in each.voters}
+    return bool(voters) and voters <= find_reported(monitor) - tables.lost
+
+
+def find_reported(monitor: ClusterMonitor) -> set[int]:
+    """Return the chunkservers that have listed all their replicas."""
+    # The report of a failed disk may list no replicas although the disk has some, so it proves nothing.
+    return {
+        chunkserver
+        for chunkserver, state in monitor.servers.items()
+        if state.has_full_report and state.beat.disk is not DiskState.ERROR
+    }
 
 
 def _recover_pool(tables: Tables, monitor: ClusterMonitor, copysets: list[CopysetRecord]) -> PoolRecord:

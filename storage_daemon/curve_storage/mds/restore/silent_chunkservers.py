@@ -16,11 +16,11 @@ loss, so that the restore reports what it may have held.
 
 from __future__ import annotations
 
-from curve_storage.mds.restore.pools import count_zones
+from curve_storage.mds.restore.pools import count_zones, find_reported
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.builder import RETIRED
-from curve_storage.mds.view.reports import ClusterMonitor, DiskState
+from curve_storage.mds.view.reports import ClusterMonitor
 
 UNKNOWN_POOL = 0
 """Stands for the pools that were added after the backup, and of which no copyset has been reported."""
@@ -34,7 +34,7 @@ def find_awaited(
     `latest_chunkservers` and `latest_pools` are the IDs that were in use when the metadata was lost. Every disk stores
     these lists, so they include what the backup lacks.
     """
-    reported = _find_reported(monitor)
+    reported = find_reported(monitor)
     awaited: dict[int, set[int]] = {}
     # A copyset that was both added and given up after the backup has left no trace except its lost disks.
     unaccounted = {each for each in tables.lost if not tables.chunkservers[each].is_loss_handled}
@@ -61,16 +61,6 @@ def _has_registered(tables: Tables, chunkserver: int) -> bool:
     """Return whether a chunkserver has a record with its place. A rescue makes an empty one for an unknown disk."""
     record = tables.chunkservers.get(chunkserver)
     return record is not None and bool(record.server)
-
-
-def _find_reported(monitor: ClusterMonitor) -> set[int]:
-    """Return the chunkservers that have listed all their replicas."""
-    # The report of a failed disk may list no replicas although the disk has some, so it proves nothing.
-    return {
-        chunkserver
-        for chunkserver, state in monitor.servers.items()
-        if state.has_full_report and state.beat.disk is not DiskState.ERROR
-    }
 
 
 def _chunkservers_of(tables: Tables, pool: PoolRecord) -> set[int]:
