@@ -242,7 +242,9 @@ states:
     waits_for: A snapshot controller, or the bucket
     findings: [snapshot_pending, snapshot_failed, claim_kept_for_snapshot]
     remedy: Run `kubectl delete volumesnapshot`
-    tests: [tests/integration/csi/test_snapshots.py::test_naming_a_bucket_backs_up_a_claim_and_a_failed_backup_does_not_block_its_deletion]
+    tests:
+    - tests/integration/csi/test_snapshots.py::test_snapshot_that_never_starts_keeps_its_claim_only_until_it_is_deleted
+    - tests/integration/csi/test_snapshots.py::test_naming_a_bucket_backs_up_a_claim_and_a_failed_backup_does_not_block_its_deletion
   - state: A backup, or a restore that is not instant, does not end
     waits_for: The bucket
     findings: [backup_store_unavailable]

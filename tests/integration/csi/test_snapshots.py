@@ -192,6 +192,19 @@ def test_snapshot_and_claim_are_copied_into_another_pool(site: LocalInstallation
     assert site.read("data-hdd") == "second"
 
 
+def test_snapshot_that_never_starts_keeps_its_claim_only_until_it_is_deleted(site: LocalInstallation) -> None:
+    site.kubectl("patch", "vsclass/curve-snapshot", "--type=merge", '--patch={"parameters": {"unknown": "value"}}')
+    try:
+        site.plane.apply(volume_snapshot("stuck", "data", volumeSnapshotClassName="curve-snapshot"))
+        site.until("the driver refuses it", lambda: "is not supported" in str(site.get("vs/stuck").get("status")))
+        site.kubectl("delete", "pvc/data", "--wait=false")
+        assert any("snapshot" in each for each in site.get("pvc/data")["metadata"]["finalizers"])
+        site.kubectl("delete", "volumesnapshot", "stuck", "--wait=false")
+        site.until("both are deleted", lambda: not site.get("pvc,volumesnapshots")["items"])
+    finally:
+        site.kubectl("patch", "vsclass/curve-snapshot", "--type=merge", '--patch={"parameters": {"unknown": null}}')
+
+
 def test_damaged_backup_object_is_named_and_the_claim_stays_pending(site: LocalInstallation) -> None:
     take(site, "damaged", volumeSnapshotClassName="curve-backup")
     data = max(site.bucket.rglob("data-*/pack-*"), key=lambda path: path.stat().st_mtime)
