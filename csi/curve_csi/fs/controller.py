@@ -7,6 +7,7 @@ Several methods call `FilesystemBackend.size` only because it raises NotFound fo
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -123,14 +124,20 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         found, last = await self._backend.list_page(limit, validation.page_start(limit, token, volume_id.VERSION))
         return found, validation.page_token(last)
 
-    async def _condition(self) -> Condition:
-        return ClusterHealth(await self._backend.health()).condition_of_filesystems()
+    async def _conditions(self, ids: Collection[str]) -> dict[str, Condition]:
+        """Return the health of the volumes with these IDs."""
+        health = ClusterHealth(await self._backend.health())
+        return {text: health.condition_of_filesystem(volume_id.parse(text).filesystem) for text in ids}
+
+    async def _condition(self, text: str) -> Condition:
+        return (await self._conditions([text]))[text]
 
     async def ListVolumes(self, request: csi.ListVolumesRequest, context: Any) -> csi.ListVolumesResponse:
         found, token = await self._page(request.max_entries, request.starting_token)
-        status = csi.ListVolumesResponse.VolumeStatus(volume_condition=(await self._condition()).to_csi())
+        conditions = await self._conditions(found)
         reply = csi.ListVolumesResponse(next_token=token)
         for text, size in found.items():
+            status = csi.ListVolumesResponse.VolumeStatus(volume_condition=conditions[text].to_csi())
             reply.entries.add(volume=csi.Volume(volume_id=text, capacity_bytes=size), status=status)
         return reply
 
@@ -138,22 +145,22 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         self, request: csi.ControllerGetVolumeRequest, context: Any
     ) -> csi.ControllerGetVolumeResponse:
         volume = csi.Volume(volume_id=request.volume_id, capacity_bytes=await self._backend.size(request.volume_id))
-        status = csi.ControllerGetVolumeResponse.VolumeStatus(volume_condition=(await self._condition()).to_csi())
+        condition = await self._condition(request.volume_id)
+        status = csi.ControllerGetVolumeResponse.VolumeStatus(volume_condition=condition.to_csi())
         return csi.ControllerGetVolumeResponse(volume=volume, status=status)
 
     async def ControllerGetVolumeHealth(
         self, request: csi.ControllerGetVolumeHealthRequest, context: Any
     ) -> csi.ControllerGetVolumeHealthResponse:
         await self._backend.size(request.volume_id)
-        health = volume_health(request.volume_id, await self._condition())
+        health = volume_health(request.volume_id, await self._condition(request.volume_id))
         return csi.ControllerGetVolumeHealthResponse(volume_health=health)
 
     async def ControllerListVolumeHealth(
         self, request: csi.ControllerListVolumeHealthRequest, context: Any
     ) -> csi.ControllerListVolumeHealthResponse:
         found, token = await self._page(request.max_entries, request.starting_token)
-        condition = await self._condition()
-        entries = [volume_health(text, condition) for text in found]
+        entries = [volume_health(text, condition) for text, condition in (await self._conditions(found)).items()]
         return csi.ControllerListVolumeHealthResponse(entries=entries, next_token=token)
 
     async def ControllerGetCapabilities(

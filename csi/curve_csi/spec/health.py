@@ -25,8 +25,6 @@ class Condition(NamedTuple):
 HEALTHY = Condition(False, "The volume is healthy")
 _BLOCKING_CODES = ("local_volumes_unavailable", "data_lost", "files_lost")
 """The reasons that make the affected volumes inaccessible, although the cluster is available."""
-_LISTING_CODES = ("data_rescued", "files_lost")
-"""The reasons that list every block volume that they affect. If they list none, they are about file systems."""
 
 
 class ClusterHealth:
@@ -45,17 +43,20 @@ class ClusterHealth:
         own_pool = volume.pool if is_local_pool(volume.pool) else ""
         relevant = []
         for reason, local_pool, volumes in self._reasons:
-            lists_volumes = bool(volumes) or reason.code in _LISTING_CODES
-            is_affected = volume.id in volumes if lists_volumes else local_pool == own_pool
+            is_affected = volume.id in volumes if volumes or reason.filesystems else local_pool == own_pool
             # With these codes, the MDS cannot tell the state of any volume, so they concern local volumes too.
             if is_affected or reason.code in NOT_EVALUATED:
                 relevant.append(reason)
         return _summarize(relevant)
 
-    def condition_of_filesystems(self) -> Condition:
-        """Return the health of all shared volumes. The reasons do not tell one file system from another."""
-        # A loss in the volume of an object store is reported as `files_lost` instead.
-        return _summarize([each for each, pool, _ in self._reasons if not pool and each.code != "data_lost"])
+    def condition_of_filesystem(self, name: str) -> Condition:
+        """Return the health of the shared volumes in a file system."""
+        relevant = []
+        for reason, local_pool, volumes in self._reasons:
+            is_affected = name in reason.filesystems if volumes or reason.filesystems else not local_pool
+            if is_affected:
+                relevant.append(reason)
+        return _summarize(relevant)
 
 
 def _summarize(reasons: list[mds.Reason]) -> Condition:

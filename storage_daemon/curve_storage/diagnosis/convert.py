@@ -25,7 +25,7 @@ def _short_name(enum_name: str) -> str:
 def _reason(item: pb.Reason) -> model.Reason:
     return model.Reason(
         code=item.code, message=item.message, critical=item.critical, disk=item.chunkserver_id, pool=item.pool_id,
-        volumes=tuple(item.volume_ids),
+        volumes=tuple(item.volume_ids), filesystems=tuple(item.filesystems),
     )  # fmt: skip
 
 

@@ -22,7 +22,7 @@ NO_BACKUP_STORE: Final = "the snapshotclone service has no store for backups"
 
 
 class Reason(Struct, kw_only=True):
-    """A health reason or a notice of the MDS, with the IDs of the disk, pool or volumes that it is about, if any."""
+    """A health reason or a notice of the MDS, with the disk, pool, volumes or file systems that it is about, if any."""
 
     code: str
     message: str
@@ -30,6 +30,7 @@ class Reason(Struct, kw_only=True):
     disk: int = 0
     pool: int = 0
     volumes: tuple[int, ...] = ()
+    filesystems: tuple[str, ...] = ()
 
 
 class Status(Struct, kw_only=True):

@@ -35,6 +35,7 @@ from curve_storage.mds.health_checks.reason import (
     list_volumes,
     local_pool_id,
     merge_by_disk,
+    with_store_users,
 )
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
@@ -139,7 +140,8 @@ class ClusterHealth:
             *_check_keys(context),
         ]
         reasons += _check_restore(context)
-        return sorted(merge_by_disk(context, reasons), key=lambda reason: not reason.critical)
+        reasons = [with_store_users(context.tables, each) for each in merge_by_disk(context, reasons)]
+        return sorted(reasons, key=lambda reason: not reason.critical)
 
     def _check_metadata(self) -> HealthReason | None:
         """Report metadata that cannot be served, because it is being restored, lost or outdated."""
@@ -217,6 +219,7 @@ def _check_rescued_data(context: MdsContext) -> Iterable[HealthReason]:
             f"{' and '.join(names)} may LACK the last writes, after a rescue from a minority of replicas"
             f"{progress}. {remedy('data_rescued')}",
             volume_ids=tuple(each.id for each in volumes),
+            filesystems=tuple(filesystems),
         )
 
 
@@ -278,11 +281,8 @@ def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
     if keys.error is not None:
         yield HealthReason("keyring_unreadable", str(keys.error))
     volumes = [(entry, key) for entry, key in encrypted_volumes(tables) if not keys.wrapper.find_master(key)]
-    locked = [
-        (f"the file system {name}", key)
-        for name, key in encrypted_filesystems(tables)
-        if not keys.wrapper.find_master(key)
-    ]
+    filesystems = [(name, key) for name, key in encrypted_filesystems(tables) if not keys.wrapper.find_master(key)]
+    locked = [(f"the file system {name}", key) for name, key in filesystems]
     locked += [(entry.original_path or tables.path(entry), key) for entry, key in volumes]
     if paths := [path for path, _ in locked]:
         yield HealthReason(
@@ -290,6 +290,7 @@ def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
             f"the keyring lacks the key {join_truncated(sorted({key.master for _, key in locked}))}, or has a "
             f"different key of that name, so {join_truncated(paths)} cannot be opened. {remedy('key_missing')}",
             volume_ids=tuple(entry.id for entry, _ in volumes),
+            filesystems=tuple(name for name, _ in filesystems),
         )
     if problem := keys.check_keyring(tables):
         yield HealthReason("keyring_outdated", str(problem))

@@ -3251,6 +3251,7 @@ class Reason(_message.Message):
     CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
     POOL_ID_FIELD_NUMBER: _builtins.int
     VOLUME_IDS_FIELD_NUMBER: _builtins.int
+    FILESYSTEMS_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """A stable code, such as chunkserver_offline."""
     message: _builtins.str
@@ -3264,6 +3265,10 @@ class Reason(_message.Message):
     def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Set if the reason affects only these volumes."""
 
+    @_builtins.property
+    def filesystems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the reason lists what it affects: the file systems whose metadata or object stores are among that, by name."""
+
     def __init__(
         self,
         *,
@@ -3273,10 +3278,11 @@ class Reason(_message.Message):
         chunkserver_id: _builtins.int = ...,
         pool_id: _builtins.int = ...,
         volume_ids: _abc.Iterable[_builtins.int] | None = ...,
+        filesystems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "code", b"code", "critical", b"critical", "message", b"message", "pool_id", b"pool_id", "volume_ids", b"volume_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "code", b"code", "critical", b"critical", "filesystems", b"filesystems", "message", b"message", "pool_id", b"pool_id", "volume_ids", b"volume_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -542,6 +542,8 @@ def test_mount_fails_when_its_metadata_is_lost_and_the_file_system_can_be_delete
         await admin.until("the program gets an error", lambda: outcomes)
         assert ["lost disks" in each for each in fenced] == [True]
         await admin.until_reasons("files_lost", "recovery_stuck")
+        reasons = (await admin.call(admin.mds.admin.GetStatus, pb.Empty())).reasons
+        assert [list(each.filesystems) for each in reasons if each.code == "files_lost"] == [[FILESYSTEM]]
         with pytest.raises(DataLost):
             await lifecycle.usage(admin.connection, FILESYSTEM)
         node.process.loop.call_soon(lambda: asyncio.ensure_future(node._served.finish()))

@@ -1,4 +1,4 @@
-"""Test which PVCs a finding names when the MDS reports a problem of the volume of an object store."""
+"""Test which PVCs a finding names when the MDS reports a problem of a file system or of its object store."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from tests.unit.diagnosis.states import cluster
 
 
 @pytest.mark.parametrize("code", ["files_lost", "data_rescued"])
-def test_problem_of_a_store_volume_names_the_shared_claims_of_its_file_system(code: str) -> None:
+@pytest.mark.parametrize("volumes", [(), (1,)])
+def test_problem_of_a_file_system_names_only_its_shared_claims(code: str, volumes: tuple[int, ...]) -> None:
     names = ("hit", "spared")
     state = cluster(
-        status=Status(reasons=[Reason(code=code, message="why", volumes=(1,))]),
+        status=Status(reasons=[Reason(code=code, message="why", volumes=volumes, filesystems=("hit",))]),
         volumes=[Volume(id=number, path=f"/stores/{name}", store=name) for number, name in enumerate(names, 1)],
         filesystems=[Filesystem(id=number, name=name, stores=[name]) for number, name in enumerate(names, 1)],
         kubernetes=Kubernetes(

@@ -293,6 +293,7 @@ async def test_data_keys_are_recovered_without_a_copy_of_the_removed_key(
         await pooled.term.key_rotation.run_once()
         await pooled.term.filesystems.confirm_key_record(9, key_records.encode(context.tables.filesystems[9]))
     assert (needed(pooled), pooled.words()[1]) == ({"k1": 1}, ["key_missing", "keyring_outdated"])
+    assert pooled.term.health.evaluate()[0].filesystems == (context.tables.filesystems[9].name,)
     await declare_lost(pooled, "k2")
     assert (await open_key(pooled), needed(pooled), master_in_facts(pooled)) == (key, {"k2": 1}, "k2")
     assert pooled.term.filesystems.data_key_of(context.tables.filesystems[9]) == b"f" * 32

@@ -16,7 +16,6 @@ from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import Backup, ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
-from curve_storage.diagnosis.volume_sources import list_backing_volumes
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.untrusted import shell_word
 
@@ -151,14 +150,10 @@ def _locate(code: str, disk: Disk | None, pool: str) -> tuple[str, list[str]]:
 def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
     """Return the claims that a health reason concerns. If it names no volume, disk or pool, its code decides."""
     # `local_volumes_unavailable` always lists its volumes, so an empty list means none, not the whole pool.
-    if reason.volumes or reason.code == "local_volumes_unavailable":
-        # The volume of an object store is no PVC, but the shared PVCs whose files it holds are affected with it.
-        filesystems = {
-            each.name
-            for each in state.filesystems
-            if any(volume.id in reason.volumes for volume in list_backing_volumes(state, each))
-        }
-        return [each.name for each in state.volumes if each.id in reason.volumes or each.filesystem in filesystems]
+    if reason.volumes or reason.filesystems or reason.code == "local_volumes_unavailable":
+        return [
+            each.name for each in state.volumes if each.id in reason.volumes or each.filesystem in reason.filesystems
+        ]
     if reason.disk:
         return state.volumes_on_disk(reason.disk)
     if reason.pool:

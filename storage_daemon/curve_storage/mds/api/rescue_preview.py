@@ -16,8 +16,8 @@ from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.builder import find_suspect_copysets
 from curve_storage.mds.view.lost_data import find_volume_losses
+from curve_storage.mds.view.store_users import find_store_users
 from curve_storage.model.holder import ObjectServerHolder
-from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL
 
@@ -38,9 +38,8 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
     losses = {each.entry.id: each for each in find_volume_losses(tables, without_survivor)}
     store_copysets: dict[str, set[CopysetKey]] = defaultdict(set)
     for entry, keys in await _find_affected(tables, outcomes.keys()):
-        # The label of an object store's volume has the form FILESYSTEM[.NUMBER].
-        if store := entry.labels.get(VOLUME_LABEL):
-            store_copysets[store.partition(".")[0]].update(keys)
+        for name in find_store_users(tables.filesystems.values(), entry):
+            store_copysets[name].update(keys)
         if entry.status != DELETING or entry.id in losses:
             data = _count_outcomes(keys, outcomes)
             if (loss := losses.get(entry.id)) is not None:

@@ -38,7 +38,9 @@ def check_lost_data(context: MdsContext) -> Iterable[HealthReason]:
         )
     if names := [each.name for each in find_filesystem_losses(tables, lost)]:
         yield HealthReason(
-            "files_lost", f"the file system {join_truncated(names)} has lost metadata. {remedy('files_lost')}"
+            "files_lost",
+            f"the file system {join_truncated(names)} has lost metadata. {remedy('files_lost')}",
+            filesystems=tuple(names),
         )
     yield from _check_successors(context)
 

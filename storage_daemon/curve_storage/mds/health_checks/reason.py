@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, EntryRecord
-from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.store_users import find_store_users
 from curve_storage.telemetry.claims import CLAIM_LABEL
 
 MAX_LISTED = 5
@@ -21,8 +22,8 @@ MAX_LISTED = 5
 class HealthReason:
     """One reason why the cluster is not healthy. A critical reason makes it unavailable instead of degraded.
 
-    `code` is stable, so that programs can act on it. The IDs name the affected objects, and are 0 or empty if the
-    reason does not concern particular ones.
+    `code` is stable, so that programs can act on it. The IDs and the names in `filesystems` identify the affected
+    objects, and are 0 or empty if the reason does not concern particular ones.
     """
 
     code: str
@@ -31,6 +32,15 @@ class HealthReason:
     chunkserver_id: int = 0
     pool_id: int = 0
     volume_ids: tuple[int, ...] = ()
+    filesystems: tuple[str, ...] = ()
+
+
+def with_store_users(tables: Tables, reason: HealthReason) -> HealthReason:
+    """Add to a reason the file systems whose object stores are among its volumes."""
+    names = set(reason.filesystems)
+    for volume in filter(None, map(tables.entries.get, reason.volume_ids)):
+        names |= find_store_users(tables.filesystems.values(), volume)
+    return replace(reason, filesystems=tuple(sorted(names)))
 
 
 def merge_by_disk(context: MdsContext, reasons: Iterable[HealthReason]) -> list[HealthReason]:
