@@ -159,7 +159,7 @@ async def test_administrator_restores_deleted_claims_and_the_pod_can_do_no_more(
         kubectl.run("delete", *as_dashboard, "volumesnapshot/daily")
 
 
-def test_pod_cannot_reach_a_node_through_options_or_end_a_leadership(installed: Kubernetes) -> None:
+def test_pod_cannot_reach_a_node_through_options_or_namespaces_or_end_a_leadership(installed: Kubernetes) -> None:
     kubectl = installed.kubectl
     as_dashboard = (f"--as=system:serviceaccount:{HOME}:curve-dashboard", "--dry-run=server")
 
@@ -181,6 +181,15 @@ def test_pod_cannot_reach_a_node_through_options_or_end_a_leadership(installed: 
     kubectl.run("patch", *as_dashboard, "pv/pv", '--patch={"spec": {"claimRef": {"namespace": "a", "name": "b"}}}')
     with pytest.raises(CurveError, match="name a path or a device"):
         kubectl.run("patch", *as_dashboard, "pv/pv", '--patch={"spec": {"mountOptions": ["logdev=/dev/sdb"]}}')
+
+    def create_namespace(**metadata: dict[str, str]) -> None:
+        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "new", **metadata}}
+        kubectl.run("create", *as_dashboard, "--validate=false", "-f", "-", stdin=json.dumps(namespace))
+
+    create_namespace()
+    for field in ("labels", "annotations"):
+        with pytest.raises(CurveError, match="may not create a namespace with labels or annotations"):
+            create_namespace(**{field: {"pod-security.kubernetes.io/enforce": "privileged"}})
 
     kubectl.run("delete", *as_dashboard, "lease/record")
     with pytest.raises(CurveError, match="only the Leases that a restore has created"):

@@ -51,6 +51,7 @@ spec:
   matchConstraints:
     resourceRules:
     - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [persistentvolumes]}
+    - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [namespaces]}
     - {apiGroups: [snapshot.storage.k8s.io], apiVersions: [v1], operations: [CREATE, DELETE], resources: [volumesnapshotcontents]}
     - {apiGroups: [snapshot.storage.k8s.io], apiVersions: [v1], operations: [UPDATE, DELETE], resources: [volumesnapshots, volumesnapshots/status]}
     - {apiGroups: [coordination.k8s.io], apiVersions: [v1], operations: [DELETE], resources: [leases]}
@@ -75,12 +76,20 @@ spec:
       || object.spec.?mountOptions.orValue([]).all(option, !option.matches('(?i)/|(dev|path|helper)=|x-mount|verity')
       || (oldObject != null && option in oldObject.spec.?mountOptions.orValue([])))
     message: the dashboard may not set mount options that name a path or a device
+  # These can exempt a namespace from Pod Security and other policies. The API server sets the label with its name.
+  - expression: >-
+      request.resource.resource != 'namespaces'
+      || (object.metadata.?labels.orValue({}).all(key, key == 'kubernetes.io/metadata.name')
+      && size(object.metadata.?annotations.orValue({})) == 0)
+    message: >-
+      the dashboard may not create a namespace with labels or annotations. If an admission webhook adds them, create
+      the namespace yourself, and repeat the restore
   - expression: >-
       request.resource.resource != 'leases'
       || 'csi.curve.io/replacing' in variables.subject.metadata.?labels.orValue({})
     message: the dashboard may delete only the Leases that a restore has created
   - expression: >-
-      request.resource.resource in ['persistentvolumes', 'leases']
+      request.resource.resource in ['persistentvolumes', 'leases', 'namespaces']
       || 'csi.curve.io/restored' in variables.subject.metadata.?labels.orValue({})
     message: the dashboard may change only the snapshot objects that a restore has created
   - expression: >-
