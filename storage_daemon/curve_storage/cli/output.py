@@ -183,6 +183,7 @@ HEALTH_STYLE = {
     "full": "bold yellow",
     "unavailable": "bold red",
     "offline": "red",
+    "lost": "red",
     "error": "bold red",
     "fenced": "bold red",
     "failed": "bold red",

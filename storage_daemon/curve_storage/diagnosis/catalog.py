@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from curve_storage.diagnosis.report import CLUSTER, WARNING, Finding
+from curve_storage.untrusted import shell_word
 
 _LINK = re.compile(r"\[(.+?)\]\(.+?\)")
 _MAX_NAMED = 3
@@ -70,6 +71,12 @@ def threshold(code: str, name: str) -> int:
 def remedy(code: str) -> str:
     """Return the remedy for a kind of finding, as plain text."""
     return _LINK.sub(r"\1", entries()[code].remedy)
+
+
+def remedy_for_erased_disks(disks: Iterable[int]) -> str:
+    """Return the remedy of `disk_erased` with one command for all these disks, whose preview shows the whole loss."""
+    command = " ".join(["curve rescue", *map(shell_word, sorted(set(disks)))])
+    return remedy("disk_erased").replace("`curve rescue`", f"`{command}`")
 
 
 def rank(finding: Finding) -> int:

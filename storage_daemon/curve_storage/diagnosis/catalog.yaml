@@ -472,7 +472,7 @@ disk_erased:
   explains: &without_disk
     [copyset_unavailable, copyset_degraded, recovery_stuck, drain_stuck, pod_not_ready, metrics_unreachable]
   detail: An empty disk has registered in its place. Data that still has a quorum is rebuilt without a command.
-  remedy: Unless you can put its data back, declare it lost with `curve rescue`, which first shows what would be lost.
+  remedy: Unless you can put the data back, declare it lost with `curve rescue`, which first shows what would be lost.
   runbook: CurveDiskOffline
 disk_error:
   effect: degraded

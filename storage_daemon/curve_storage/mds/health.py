@@ -25,6 +25,7 @@ from curve_storage.mds.health_checks.disks import (
     check_chunkserver,
     check_corrupt_blocks,
     find_rebuild_obstacles,
+    with_rescue_advice,
 )
 from curve_storage.mds.health_checks.local_pools import check_local_disks, check_local_pools
 from curve_storage.mds.health_checks.lost_data import check_lost_data
@@ -141,7 +142,7 @@ class ClusterHealth:
         ]
         reasons += _check_restore(context)
         reasons = [with_store_users(context.tables, each) for each in merge_by_disk(context, reasons)]
-        return sorted(reasons, key=lambda reason: not reason.critical)
+        return sorted(with_rescue_advice(reasons), key=lambda reason: not reason.critical)
 
     def _check_metadata(self) -> HealthReason | None:
         """Report metadata that cannot be served, because it is being restored, lost or outdated."""

@@ -226,6 +226,8 @@ async def lose_majority_of_volumes(site: Rescuer, *, step: str = "", victim: str
     await site.until("the erasure is noticed", lambda: "disk_erased" in site.reasons() and survivor.serving)
     await asyncio.sleep(1)
     assert "curve rescue" in site.reasons()["copyset_unavailable"]
+    erased = " ".join(map(str, sorted(site.ids[each] for each in others)))
+    assert f"`curve rescue {erased}`" in site.reasons()["disk_erased"]
     assert not any("Restart it" in message for message in site.reasons().values())
     waiting = [asyncio.ensure_future(each.write(0, b"!" * BLOCK_SIZE)) for each in (device, former)]
 

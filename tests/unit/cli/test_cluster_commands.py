@@ -21,7 +21,9 @@ import pytest
 from curve_storage import __version__
 from curve_storage.cli import connect
 from curve_storage.cli import main as cli
+from curve_storage.cli.commands.topology import CHUNKSERVER_COLUMNS
 from curve_storage.cli.lookup import find_mount
+from curve_storage.cli.output import message_to_dict
 from curve_storage.clock import ManualClock
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 from curve_storage.mds.api import convert
@@ -230,6 +232,12 @@ def test_mounts_are_found_by_id_or_node_and_path() -> None:
         find_mount(filesystem, "n2")
     with pytest.raises(NotFound, match="curve fs mounts shared"):
         find_mount(filesystem, "n3")
+
+
+@pytest.mark.parametrize(("lost", "state"), [(False, "unstable"), (True, "lost")])
+def test_disk_that_was_declared_lost_is_listed_as_lost(lost: bool, state: str) -> None:
+    row = message_to_dict(mds_pb2.ChunkServer(online=mds_pb2.ONLINE_STATE_UNSTABLE, lost=lost))
+    assert state == str(next(each for each in CHUNKSERVER_COLUMNS if each.title == "STATE").cell(row))
 
 
 def test_drain_without_a_destination_is_refused_unless_forced(site: Site) -> None:

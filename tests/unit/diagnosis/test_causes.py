@@ -13,7 +13,7 @@ from curve_storage.cli.main import app
 from curve_storage.diagnosis import convert, kube
 from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.bundle import write_bundle
-from curve_storage.diagnosis.catalog import entries, format_summary
+from curve_storage.diagnosis.catalog import entries, format_summary, remedy_for_erased_disks
 from curve_storage.diagnosis.causes import flatten, fold
 from curve_storage.diagnosis.findings import derive_findings, examine
 from curve_storage.diagnosis.model import ClusterState, Pool, Reason, Status
@@ -54,6 +54,13 @@ def test_lost_quorum_makes_the_dead_nodes_critical() -> None:
     first = examine([with_dead_nodes("n2", "n3")])[0]
     assert (first.summary, first.severity) == ("Nodes n2 and n3 are down.", "critical")
     assert first.effects[0].code == "copyset_unavailable"
+
+
+def test_one_command_is_advised_for_all_erased_disks() -> None:
+    message = f"it was erased. {remedy_for_erased_disks([2, 3])}"
+    reasons = [Reason(code="disk_erased", message=message, disk=disk) for disk in (3, 2)]
+    finding = examine([cluster(status=Status(reasons=reasons))])[0]
+    assert finding.evidence == "it was erased" and "`curve rescue 2 3`" in finding.remedy
 
 
 def test_fault_on_another_node_is_not_folded() -> None:

@@ -40,12 +40,12 @@ CHUNKSERVER_COLUMNS = (
     Column("ADDRESS", lambda r: r["address"]),
     Column("SERVER", lambda r: r["server"]),
     Column("ZONE", lambda r: r["zone"]),
-    Column("STATE", lambda r: styled_state(r["online"])),
+    Column("STATE", lambda r: styled_state("lost" if r["lost"] else r["online"])),
     Column(
         "DISK", lambda r: styled_state(r["disk"] + (f" {r['format_percent']} %" if r["disk"] == "formatting" else ""))
     ),
     # The state that `drain`, `activate` and `retire` set. The protocol's name for draining is "pending".
-    Column("ADMIN", lambda r: "lost" if r["lost"] else "draining" if r["admin"] == "pending" else r["admin"]),
+    Column("ADMIN", lambda r: "draining" if r["admin"] == "pending" else r["admin"]),
     Column("USED", lambda r: f"{size(r['used'])} of {size(r['capacity'])}", right=True),
     Column("", lambda r: percent(r["used"], r["capacity"]), right=True),
     Column("COPYSETS", lambda r: str(r["copysets"]), right=True),

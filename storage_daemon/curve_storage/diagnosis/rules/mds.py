@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from curve_storage.diagnosis.catalog import entries, make_finding, remedy, threshold
+from curve_storage.diagnosis.catalog import entries, make_finding, remedy, remedy_for_erased_disks, threshold
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import Backup, ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
@@ -31,6 +31,7 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
     pools = {pool.id: pool.name for pool in state.pools}
     # The disks whose daemons have answered a request for their metrics.
     running = set(disk_ids(state).values())
+    erased = [each.disk for each in state.status.reasons if each.code == "disk_erased"]
     for reason in (*state.status.reasons, *state.status.notices):
         code = reason.code if reason.code in entries() else "other_reason"
         if reason.disk:
@@ -39,10 +40,12 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
             subject = f"pool/{reason.pool}"
         else:
             subject = "cluster"
+        advice = remedy_for_erased_disks(erased) if code == "disk_erased" else remedy(code)
         # A finding shows its remedy separately, so do not repeat it in the evidence.
-        evidence = reason.message.removesuffix(f". {remedy(code)}")
+        evidence = reason.message.removesuffix(f". {advice}")
         name, places = _locate(code, disks.get(reason.disk), pools.get(reason.pool, ""))
         finding = make_finding(code, subject, evidence, _find_affected(state, reason), name=name, places=places)
+        finding.remedy = advice
         if reason.critical:
             finding.severity = CRITICAL
         if code in ("chunkserver_unstable", "chunkserver_offline") and reason.disk in running:

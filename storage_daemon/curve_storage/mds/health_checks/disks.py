@@ -13,8 +13,9 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import replace
 
-from curve_storage.diagnosis.catalog import remedy
+from curve_storage.diagnosis.catalog import remedy, remedy_for_erased_disks
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey
 from curve_storage.mds.health_checks.reason import (
@@ -52,6 +53,14 @@ def find_rebuild_obstacles(context: MdsContext, survey: CopysetSurvey, now: floa
     return obstacles
 
 
+def with_rescue_advice(reasons: list[HealthReason]) -> list[HealthReason]:
+    """Append to each report of an erased disk the command that declares all the erased disks lost."""
+    advice = remedy_for_erased_disks(each.chunkserver_id for each in reasons if each.code == "disk_erased")
+    return [
+        replace(each, message=f"{each.message}. {advice}") if each.code == "disk_erased" else each for each in reasons
+    ]
+
+
 def check_chunkserver(
     context: MdsContext, record: ChunkServerRecord, now: float, obstacle: str = ""
 ) -> Iterable[HealthReason]:
@@ -76,7 +85,7 @@ def check_chunkserver(
         yield HealthReason(
             "disk_erased",
             f"{describe_server(record)} was erased or replaced, because disk {replacement.id} has registered in its "
-            f"place; {recovery}. Unless you can put its data back: curve rescue {shell_word(record.disk_id)}",
+            f"place; {recovery}",
         )
     elif state is not None and state.beat.disk is DiskState.ERROR:
         yield HealthReason(
