@@ -375,7 +375,7 @@ class Volume(_message.Message):
     HAS_LOST_DATA_FIELD_NUMBER: _builtins.int
     PROPERTIES_FIELD_NUMBER: _builtins.int
     RESCUED_MS_FIELD_NUMBER: _builtins.int
-    WAS_RESCUED_FIELD_NUMBER: _builtins.int
+    RESCUED_EPOCH_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -413,8 +413,8 @@ class Volume(_message.Message):
     """Some of its data, or of its snapshots, was only on lost disks."""
     rescued_ms: _builtins.int
     """When a rescue may have taken writes from it. 0 once an administrator has accepted that."""
-    was_rescued: _builtins.bool
-    """It has been rescued at some time, even if that has been accepted."""
+    rescued_epoch: _builtins.int
+    """The epoch that its last rescue gave it, even if that has been accepted. 0 for none."""
     @_builtins.property
     def holder(self) -> Global___Holder:
         """Not set if it is not attached. For a shared volume, the node that has write ownership, if any."""
@@ -483,11 +483,11 @@ class Volume(_message.Message):
         has_lost_data: _builtins.bool = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         rescued_ms: _builtins.int = ...,
-        was_rescued: _builtins.bool = ...,
+        rescued_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "has_lost_data", b"has_lost_data", "holder", b"holder", "id", b"id", "is_key_missing", b"is_key_missing", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "rescued_ms", b"rescued_ms", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle", "was_rescued", b"was_rescued"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "has_lost_data", b"has_lost_data", "holder", b"holder", "id", b"id", "is_key_missing", b"is_key_missing", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "rescued_epoch", b"rescued_epoch", "rescued_ms", b"rescued_ms", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

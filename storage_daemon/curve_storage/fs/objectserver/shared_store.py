@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
@@ -27,11 +26,11 @@ from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
+from curve_storage.errors import Corruption, Unavailable
 from curve_storage.fs.objectserver.attachment import VolumeAttachment
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.fs.objectserver.volume_backend import repair
-from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout
+from curve_storage.fs.objectserver.volume_backend.layout import Layout
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.model.holder import ObjectServerHolder
@@ -179,7 +178,7 @@ class SharedStore:
             attached = await self._attachment.attach()
             volume = await BlockVolume.open(self._cluster, volume_id=attached.volume.id, epoch=attached.epoch)
             watched = WatchedVolume(volume, self._clock)
-            objects = await self._open(watched, volume.volume_id, attached.epoch, check=attached.volume.was_rescued)
+            objects = await self._open(watched, volume.volume_id, attached.epoch, attached.volume.rescued_epoch)
             self._on_opened(objects)
             self._term = term = Term(volume, objects, watched)
             self.damage = None
@@ -203,7 +202,7 @@ class SharedStore:
         )
         return term
 
-    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int, *, check: bool) -> VolumeObjectStore:
+    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int, rescued_epoch: int) -> VolumeObjectStore:
         """Open the object store on a volume that was just attached to this server.
 
         Meanwhile, keep `unreachable` up to date. Standbys ask for it, and take over if they do reach those offsets.
@@ -218,7 +217,9 @@ class SharedStore:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        opening = loop.create_task(self._check_and_open(watched, epoch, check=check))
+        opening = loop.create_task(
+            repair.open_checked(watched, self._attachment.path, self._layout, epoch=epoch, rescued_epoch=rescued_epoch)
+        )
         testing = loop.create_task(repeat("volume opening", test, interval=_TEST_INTERVAL, log=log))
         try:
             await asyncio.wait([opening])
@@ -229,21 +230,6 @@ class SharedStore:
         if opening.cancelled():
             raise Unavailable("another object server took the volume while this one could not reach it")
         return opening.result()
-
-    async def _check_and_open(self, watched: WatchedVolume, epoch: int, *, check: bool) -> VolumeObjectStore:
-        """Open the object store, with `check` only if its index is intact. Raises Corruption.
-
-        The index spans several copysets. If a rescue finds these behind by different amounts, it can lack objects of
-        any age. Accepting the rescue does not change that, and nothing records whether a server has checked it since.
-        """
-        path = self._attachment.path
-        if check:
-            # The volume may still be blank.
-            with suppress(FailedPrecondition):
-                if problems := (await repair.check(watched, path, self._layout, data=False)).index_problems:
-                    what = f"the index is damaged after a rescue: {problems[0]}"
-                    raise Corruption(what, where=path, todo=REBUILD_HINT)
-        return await VolumeObjectStore.open(watched, path, self._layout, epoch=epoch)
 
 
 async def _close(volume: BlockVolume, objects: VolumeObjectStore | None) -> None:

@@ -76,7 +76,7 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
         open_sessions=len(term.sessions.live_sessions(entry.id)),
         sn=entry.sn,
         rescued_ms=entry.rescued_ms,
-        was_rescued=bool(entry.rescued_sn),
+        rescued_epoch=entry.rescued_epoch,
         snapshots=context.tables.count_snapshots(entry.id),
         origin=pb.Origin(volume_id=origin.volume, sn=origin.sn, name=origin.name) if origin else None,
         dependent=bool(entry.sources),

@@ -98,7 +98,7 @@ class VolumeRescue:
             entry = _with_clients_fenced(entry, context.next_epoch(entry.epoch))
             # In both fields, 0 would mean "never".
             entry = replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
-            await self._sessions.commit_epoch(entry)
+            await self._sessions.commit_epoch(replace(entry, rescued_epoch=entry.epoch))
         context.on_event("volume_fenced", {"volume": volume, "epoch": entry.epoch, "why": "rescue"})
 
     async def repair_all(self) -> set[CopysetKey]:

@@ -159,6 +159,7 @@ class VolumeRestorer:
             return entry
         # The mark precedes the segments, because a repeated run would trust their records.
         await context.state.commit(replace(stored, needs_repair=True))
+        entry = replace(entry, rescued_epoch=context.next_epoch(max(entry.epoch, entry.rescued_epoch)))
         return replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
 
     async def _update_from_traces(self, entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:

@@ -204,6 +204,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         needs_repair: Its copysets may lack its allocations, snapshots or key. It cannot be opened until they have them.
         rescued_sn: Its `sn` at the last rescue, at least 1. Older snapshots may have lost writes since they were read.
         rescued_ms: When that was, or 0 once an administrator has accepted that it may have lost writes.
+        rescued_epoch: An epoch that was issued at the last rescue, which tells one rescue from the next.
     """
 
     id: int
@@ -250,6 +251,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     needs_repair: bool = False
     rescued_sn: int = 0
     rescued_ms: int = 0
+    rescued_epoch: int = 0
 
     @property
     def is_deleted(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -142,3 +143,20 @@ async def test_a_volume_without_a_store_is_not_written() -> None:
         with pytest.raises(FailedPrecondition):
             await call
     assert not blocks.content
+
+
+async def test_index_is_checked_once_for_each_rescue(monkeypatch: pytest.MonkeyPatch) -> None:
+    blocks, _, _ = await made()
+    monkeypatch.setattr(repair, "check", check := AsyncMock(wraps=repair.check))
+    for epoch, (rescued_epoch, checks) in enumerate([(0, 0), (5, 1), (5, 1), (9, 2), (9, 2)], 1):
+        blocks = blocks.successor()
+        store = await repair.open_checked(blocks, "/volume", SMALL, epoch=epoch, rescued_epoch=rescued_epoch)
+        await store.store_for(1).put(f"object{epoch}", b"x")
+        assert check.await_count == checks
+
+    await store._allocator.change(lambda: store._database.sql.execute("UPDATE free SET start = start + 1"))
+    await store._pages.sync()
+    # A failed check is not recorded.
+    for _ in range(2):
+        with pytest.raises(Corruption, match="damaged after a rescue"):
+            await repair.open_checked(blocks := blocks.successor(), "/volume", SMALL, epoch=9, rescued_epoch=12)

@@ -31,7 +31,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 VERSION: Final = 1
 REBUILD_HINT: Final = "See `curve status`. If the cluster is healthy, run `curve fs rebuild-store VOLUME`"
 _MAGIC: Final = b"CURVEOBJ"
-_SUPERBLOCK: Final = struct.Struct("<8sI6I16sQ16s?")
+_SUPERBLOCK: Final = struct.Struct("<8sI6I16sQ16s?Q")
 
 
 @dataclass(frozen=True)
@@ -112,6 +112,7 @@ class Superblock:
         pages: The length of the index before those records are applied.
         key: The key that authenticates the footers of objects.
         rebuilding: Whether a rebuild is in progress, so that the index is incomplete and must not be used.
+        checked_rescue: The last rescue after which the index was found intact, as the epoch that it gave the volume.
     """
 
     layout: Layout
@@ -119,10 +120,18 @@ class Superblock:
     pages: int
     key: bytes
     rebuilding: bool = False
+    checked_rescue: int = 0
 
     def encode(self) -> bytes:
         body = _SUPERBLOCK.pack(
-            _MAGIC, VERSION, *astuple(self.layout), self.lap_id, self.pages, self.key, self.rebuilding
+            _MAGIC,
+            VERSION,
+            *astuple(self.layout),
+            self.lap_id,
+            self.pages,
+            self.key,
+            self.rebuilding,
+            self.checked_rescue,
         )
         body = body.ljust(BLOCK_SIZE - 4, b"\0")
         return body + crc32c(body).to_bytes(4, "little")
@@ -136,7 +145,7 @@ class Superblock:
             NewerVersion: The format is newer than this version supports.
             Corruption: The checksum does not match.
         """
-        magic, version, *regions, lap_id, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
+        magic, version, *regions, lap_id, pages, key, rebuilding, checked_rescue = _SUPERBLOCK.unpack_from(block)
         if magic != _MAGIC:
             raise FailedPrecondition(
                 "the volume is not blank, and does not contain an object store; it was not modified",
@@ -151,4 +160,4 @@ class Superblock:
             )
         if crc32c(block[:-4]) != int.from_bytes(block[-4:], "little"):
             raise Corruption("the superblock is damaged", where=where, todo=REBUILD_HINT)
-        return cls(Layout(*regions), lap_id, pages, key, rebuilding)
+        return cls(Layout(*regions), lap_id, pages, key, rebuilding, checked_rescue)

@@ -113,6 +113,11 @@ class PageJournal:
         self._superblock = replace(self._superblock, rebuilding=False)
         await self._begin_lap()
 
+    def set_checked_rescue(self, rescued_epoch: int) -> None:
+        """Set `Superblock.checked_rescue`. The next commit stores it, so that a store also opens on full disks."""
+        self._superblock = replace(self._superblock, checked_rescue=rescued_epoch)
+        self._force_new_lap()
+
     async def _replay(self) -> None:
         """Load the changed pages from the journal's records into memory."""
         replay = JournalReplay(self._device, self._superblock)

@@ -25,7 +25,7 @@ from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
 from curve_storage.fs.objectserver.volume_backend.extents import Extent, end_of, slice_extents
 from curve_storage.fs.objectserver.volume_backend.footer import Footer
 from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
-from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
+from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.units import BLOCK_SIZE
@@ -105,6 +105,33 @@ async def check(
         await gather_all([verify(*each) for each in entries[at : at + _MAX_CONCURRENT_OBJECTS]])
     report.damaged.sort()
     return report
+
+
+async def open_checked(
+    blocks: BlockIO, where: str, layout: Layout, *, epoch: int, rescued_epoch: int
+) -> VolumeObjectStore:
+    """Open the store, after checking its index unless that has been done since the volume's last rescue.
+
+    The index spans several copysets. If a rescue finds these behind by different amounts, it can lack objects of any
+    age. Accepting the rescue does not change that.
+
+    Args:
+        rescued_epoch: The epoch that the last rescue gave the volume, or 0 if it has never been rescued.
+
+    Raises:
+        CurveError: Corruption if the index is damaged, or an error of `VolumeObjectStore.open`.
+    """
+    needs_check = bool(rescued_epoch)
+    # The volume may still be blank.
+    with suppress(FailedPrecondition):
+        if needs_check:
+            needs_check = (await _find_superblock(Device(blocks, where), layout)).checked_rescue != rescued_epoch
+        if needs_check and (problems := (await check(blocks, where, layout, data=False)).index_problems):
+            raise Corruption(f"the index is damaged after a rescue: {problems[0]}", where=where, todo=REBUILD_HINT)
+    store = await VolumeObjectStore.open(blocks, where, layout, epoch=epoch)
+    if needs_check:
+        store.set_checked_rescue(rescued_epoch)
+    return store
 
 
 async def rebuild(

@@ -155,6 +155,10 @@ class VolumeObjectStore:
         used = [extent for _, _, entry in entries for extent in entry.extents]
         return entries, problems + self._find_space_problems(used=used, free=free)
 
+    def set_checked_rescue(self, rescued_epoch: int) -> None:
+        """Record, with the next change, that the index was intact after a rescue. Call it right after `open`."""
+        self._pages.set_checked_rescue(rescued_epoch)
+
     def _find_space_problems(self, *, used: list[Extent], free: list[Extent]) -> list[str]:
         """Check that the extents of all objects and the free space cover each data block exactly once."""
         problems = []
