@@ -18,7 +18,7 @@ from curve_storage.fs.protocol.requests.attributes import PeekInode, SetAttribut
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, ListDirectory, Lookup, Remove, Rename
 from curve_storage.fs.protocol.requests.sessions import RenewSession
-from curve_storage.fs.protocol.requests.slices import SetWriteError, Write
+from curve_storage.fs.protocol.requests.slices import HasWriteErrors, SetWriteError, Write
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
@@ -187,6 +187,17 @@ async def test_directory_is_not_listed_once_the_loss_has_ended(world: Any, remed
         await truncate(world, mount, 0)
     await publish(world, mount, "directory")
     assert not [query for query in mount.calls.queries if isinstance(query, ListDirectory)]
+
+
+@pytest.mark.parametrize("files", [1, 100])
+async def test_rename_of_a_directory_takes_two_queries_whatever_its_size(world: Any, files: int) -> None:
+    mount = world.mount(1)
+    directory = await create(mount, ROOT_INO, b"tmp")
+    for number in range(files):
+        await create(mount, directory, b"%d" % number, stat.S_IFREG)
+    mount.calls.queries.clear()
+    await publish(world, mount, "directory")
+    assert [type(query) for query in mount.calls.queries] == [Lookup, HasWriteErrors]
 
 
 async def test_rename_of_a_file_that_the_kernel_has_looked_up_needs_no_query(world: Any) -> None:
