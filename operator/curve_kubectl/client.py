@@ -48,7 +48,6 @@ Curve = Callable[..., Any]
 """Runs a `curve` command with these arguments, and returns its JSON output. Pass values through `operand`."""
 _DELETION_POLL_SECONDS = 0.2
 _PROBE_SECONDS = 30.0
-_PROBE_PATIENCE_SECONDS = 2.0
 
 
 class _SharedProxy:
@@ -236,10 +235,11 @@ class Kubectl:
         user = from_manifest(SelfSubjectReview, answer).status.user_info.username
         return ["env", f"{CLAIMED_USER_VARIABLE}={user}", "curve"]
 
-    def choose_container(self, pods: Sequence[Pod], node: str = "") -> Container:
+    def choose_container(self, pods: Sequence[Pod], node: str = "", *, grace_period: float = 2.0) -> Container:
         """Return the container of a running CSI controller, or of the volume host of `node`.
 
         Of several, it is one that has just answered, because the pods of a failed node remain ready for a while.
+        If a pod that is not ready answers first, the ready ones have `grace_period` more seconds.
 
         Raises:
             CurveError: `pods` contains no such pod, or none of several answers.
@@ -257,7 +257,7 @@ class Kubectl:
             ["env", "-i"],
             is_good=lambda answer: not preferred or answer.container.pod in preferred,
             timeout=_PROBE_SECONDS,
-            patience=_PROBE_PATIENCE_SECONDS,
+            grace_period=grace_period,
         )
         return answer.container
 

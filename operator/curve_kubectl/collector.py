@@ -25,9 +25,6 @@ from curve_storage.errors import CurveError
 
 _MAX_AGE_SECONDS = 30
 """How long the objects and the MDS's answer are reused. Metrics are read every time."""
-_COMMAND_SECONDS = 60.0
-_PATIENCE_SECONDS = 3.0
-"""How long the other CSI controllers are waited for, when one has found no MDS."""
 # The time limits for a node that is probably down.
 _SUSPECT_COMMAND_SECONDS = 6.0
 _SUSPECT_CONNECT_SECONDS = 1.5
@@ -38,13 +35,17 @@ class Collector:
 
     Whatever it cannot read is recorded in the state instead of being raised.
 
+    Args:
+        timeout: Seconds to wait for a CSI controller to return the MDS's status.
+        grace_period: Seconds to wait for the other CSI controllers, when one has found no MDS.
+
     Attributes:
         objects: The Kubernetes objects behind the latest state.
         records: What the diagnosis needs of those objects, in its own model.
         failures: Why a kind could not be listed in all namespaces, by the name of the kind.
     """
 
-    def __init__(self, kubectl: Kubectl) -> None:
+    def __init__(self, kubectl: Kubectl, *, timeout: float = 60.0, grace_period: float = 3.0) -> None:
         """Raise a CurveError if the API server is unreachable."""
         self.kubectl = kubectl
         self.namespace = kubectl.namespace
@@ -52,6 +53,8 @@ class Collector:
         self.objects: list[KubeObject] = []
         self.failures: dict[str, str] = {}
         self.records = Kubernetes()
+        self._timeout = timeout
+        self._grace_period = grace_period
         self._mds_state = ClusterState(time=0)
         self._expires = -math.inf
         self._unreached: set[str] = set()
@@ -132,8 +135,8 @@ class Collector:
                 containers,
                 ["curve", "state"],
                 is_good=has_status,
-                timeout=_SUSPECT_COMMAND_SECONDS if are_all_suspect else _COMMAND_SECONDS,
-                patience=_PATIENCE_SECONDS,
+                timeout=_SUSPECT_COMMAND_SECONDS if are_all_suspect else self._timeout,
+                grace_period=self._grace_period,
             )
         except CurveError as error:
             state = assemble.without_mds(time.time(), f"cannot run `curve state` in the cluster: {error}")

@@ -181,12 +181,12 @@ def execute_in_any(
     *,
     is_good: Callable[[Answer], bool],
     timeout: float,
-    patience: float,
+    grace_period: float,
 ) -> Answer:
     """Run a command that changes nothing in all containers at once, and return the first good answer.
 
-    After an answer that is not good, the others have `patience` more seconds, and then that one is returned. If there
-    is no answer within `timeout` seconds, the last error is raised. `is_good` may raise a CurveError to reject one.
+    After an answer that is not good, the others have `grace_period` more seconds, and then that one is returned. If
+    there is none within `timeout` seconds, the last error is raised. `is_good` may raise a CurveError to reject one.
     """
     cancelled = threading.Event()
 
@@ -210,7 +210,7 @@ def execute_in_any(
                         failure = error
                     else:
                         fallback = fallback or answer
-                        deadline = deadline or time.monotonic() + patience
+                        deadline = deadline or time.monotonic() + grace_period
         finally:
             cancelled.set()
     if fallback is None:

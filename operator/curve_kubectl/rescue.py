@@ -26,6 +26,7 @@ from curve_operator import inventory, names
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
 from curve_storage.cli.output import Format
+from curve_storage.cli.rescue_options import AcceptLossOption, AcceptOption, DryRunOption, LostArgument, YesOption
 from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, PermissionDenied
 
@@ -36,24 +37,11 @@ _PROBE_SECONDS = 90.0
 
 def rescue_cluster(
     context: typer.Context,
-    lost: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[DISK_OR_NODE]...",
-            help="IDs of lost disks, or names of lost nodes. A name selects only disks that are down.",
-            show_default=False,
-        ),
-    ] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only show what would happen. Needs a working etcd.")
-    ] = False,
-    accept: Annotated[
-        bool, typer.Option("--accept", help="Stop reporting the rescued data, after you have checked it.")
-    ] = False,
-    accept_loss: Annotated[
-        str, typer.Option(metavar="VOLUME", help="Replace the lost data of this volume and its snapshots with zeros.")
-    ] = "",
+    lost: LostArgument = None,
+    dry_run: DryRunOption = False,
+    yes: YesOption = False,
+    accept: AcceptOption = False,
+    accept_loss: AcceptLossOption = "",
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for etcd and the MDS.")] = 900.0,
     output: OutputOption = Format.TABLE,
 ) -> None:

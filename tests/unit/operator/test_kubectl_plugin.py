@@ -23,7 +23,7 @@ from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
-from curve_kubectl import client, collector, main, options, preflight, probe, status
+from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import Collector
 from curve_kubectl.proxy import KubeletUnreachable, ProxyConnection
@@ -167,9 +167,9 @@ def test_command_avoids_a_ready_controller_whose_node_has_lost_its_power(answers
     assert Kubectl(namespace="a").choose_container(pods).pod == "n1"
 
 
-def collector_of(monkeypatch: pytest.MonkeyPatch, *controllers: str) -> Collector:
+def collector_of(monkeypatch: pytest.MonkeyPatch, *controllers: str, **timeouts: float) -> Collector:
     monkeypatch.setattr(Kubectl, "start_proxy", lambda _: "")
-    found = Collector(Kubectl(namespace="a"))
+    found = Collector(Kubectl(namespace="a"), **timeouts)
     found.objects = [driver_pod(name, "controller") for name in controllers]
     return found
 
@@ -178,12 +178,9 @@ def test_state_comes_from_the_controller_that_reaches_the_mds(answers: Path, mon
     (answers / "cut-off").write_text('{"time": 1}')
     (answers / "garbled").write_text("{")
     (answers / "working").write_text('{"time": 2, "status": {}}')
-    monkeypatch.setattr(collector, "_PATIENCE_SECONDS", 30.0)
-    assert collector_of(monkeypatch, "dead", "cut-off", "garbled", "working")._ask_mds().time == 2
-    monkeypatch.setattr(collector, "_PATIENCE_SECONDS", 0.0)
-    assert collector_of(monkeypatch, "dead", "cut-off")._ask_mds().time == 1
-    monkeypatch.setattr(collector, "_COMMAND_SECONDS", 0.1)
-    assert not collector_of(monkeypatch, "dead")._ask_mds().is_mds_asked
+    assert collector_of(monkeypatch, "dead", "cut-off", "garbled", "working", grace_period=30)._ask_mds().time == 2
+    assert collector_of(monkeypatch, "dead", "cut-off", grace_period=0)._ask_mds().time == 1
+    assert not collector_of(monkeypatch, "dead", timeout=0.1)._ask_mds().is_mds_asked
 
 
 @pytest.mark.parametrize(("answer", "is_kubelet"), [(None, True), (500, True), (403, False)])
@@ -242,15 +239,12 @@ def test_pending_daemon_is_matched_with_what_keeps_it_off_its_node(spec: Any, to
         assert (record.required_node, record.taint) == ("n1", taint)
 
 
-def test_commands_prefer_a_ready_controller_and_never_use_another_node(
-    answers: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(client, "_PROBE_PATIENCE_SECONDS", 30.0)
+def test_commands_prefer_a_ready_controller_and_never_use_another_node(answers: Path) -> None:
     for name in ("n0", "n2"):
         (answers / name).touch()
     kubectl = Kubectl(namespace="a")
     pods = [driver_pod("n0", "controller", ready=False), driver_pod("n1", "volumehost"), driver_pod("n2", "controller")]
-    assert kubectl.choose_container(pods)[0] == "n2"
+    assert kubectl.choose_container(pods, grace_period=30)[0] == "n2"
     assert kubectl.choose_container(pods[:2])[0] == "n0"
     assert kubectl.choose_container(pods, "n1")[0] == "n1"
     with pytest.raises(Unavailable, match="volume host on the node n2"):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated, Any
+from typing import Any
 
-import typer
 from rich.console import Console
 
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, print_trimmed, show, table
+from curve_storage.cli.rescue_options import AcceptLossOption, AcceptOption, DryRunOption, LostArgument, YesOption
 from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
@@ -31,21 +31,11 @@ FILESYSTEM_COLUMNS = (Column("FILE SYSTEM", lambda r: r["name"]), _EFFECT)
 
 
 def rescue(
-    disks: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="DISK_OR_NODE",
-            help="IDs, addresses or names of disks, or names of nodes. A name selects only disks that are down.",
-        ),
-    ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would happen.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-    accept: Annotated[
-        bool, typer.Option("--accept", help="Stop reporting the rescued data, after you have checked it.")
-    ] = False,
-    accept_loss: Annotated[
-        str, typer.Option(metavar="VOLUME", help="Replace the lost data of this volume and its snapshots with zeros.")
-    ] = "",
+    disks: LostArgument = None,
+    dry_run: DryRunOption = False,
+    yes: YesOption = False,
+    accept: AcceptOption = False,
+    accept_loss: AcceptLossOption = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
