@@ -11,17 +11,18 @@ from contextlib import suppress
 import msgspec
 
 from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject
 from curve_kube.objects.pods import Pod
 from curve_kubectl import processes
 from curve_kubectl.client import Kubectl
 from curve_kubectl.processes import Answer, Container
 from curve_kubectl.proxy import SCRAPE_TIMEOUT_SECONDS, KubeletUnreachable, ProxyConnection
-from curve_operator import inventory, node_leases
+from curve_operator import inventory, names, node_leases
 from curve_storage.diagnosis import assemble, bundle, samples
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import ClusterState
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, InvalidArgument
 
 _MAX_AGE_SECONDS = 30
 """How long the objects and the MDS's answer are reused. Metrics are read every time."""
@@ -65,9 +66,13 @@ class Collector:
         return [each for each in self.objects if isinstance(each, Pod) and inventory.component_of(each, self.namespace)]
 
     def collect(self) -> ClusterState:
-        """Return the cluster's state, with fresh metrics. Recent Kubernetes objects and MDS replies are reused."""
+        """Return the cluster's state, with fresh metrics. Recent Kubernetes objects and MDS replies are reused.
+
+        Raises InvalidArgument if Curve is installed in another namespace.
+        """
         if time.monotonic() >= self._expires:
             asyncio.run(self._list_objects())
+            self._check_namespace()
             asyncio.run(self._read_leases())
             self._mds_state = self._ask_mds()
             self._expires = time.monotonic() + _MAX_AGE_SECONDS
@@ -89,6 +94,16 @@ class Collector:
             return [first]
         time.sleep(seconds)
         return [first, self.collect()]
+
+    def _check_namespace(self) -> None:
+        """Raise InvalidArgument if `objects` has Curve only in other namespaces, which would look like an outage."""
+        found = sorted({each.namespace for each in self.objects if isinstance(each, CurveCluster)})
+        if found and self.namespace not in found and not self.pods and Pod.resource.kind not in self.failures:
+            raise InvalidArgument(
+                f"cannot diagnose the namespace {self.namespace}: Curve is installed in {names.abbreviate(found)}",
+                todo="For this command, --namespace is Curve's namespace and not that of a PVC. Omit it, or correct "
+                "--curve-namespace. For one PVC, use `kubectl curve explain`",
+            )
 
     async def _list_objects(self) -> None:
         failures: dict[str, str] = {}

@@ -9,9 +9,11 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import typer
@@ -172,6 +174,21 @@ def collector_of(monkeypatch: pytest.MonkeyPatch, *controllers: str, **timeouts:
     found = Collector(Kubectl(namespace="a"), **timeouts)
     found.objects = [driver_pod(name, "controller") for name in controllers]
     return found
+
+
+@pytest.mark.parametrize(
+    ("home", "controllers", "is_refused"), [("b", (), True), ("a", (), False), ("b", ("n1",), False)]
+)
+def test_namespace_of_an_application_is_not_diagnosed_as_an_outage(
+    home: str, controllers: tuple[str, ...], is_refused: bool, answers: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (answers / "n1").write_text('{"time": 1}')
+    found = collector_of(monkeypatch, *controllers)
+    found.objects.append(from_manifest(CurveCluster, {"metadata": {"name": "curve", "namespace": home}}))
+    for step in ("_list_objects", "_read_leases", "_scrape_all"):
+        monkeypatch.setattr(found, step, AsyncMock(return_value=[]))
+    with pytest.raises(InvalidArgument, match="Curve is installed in b") if is_refused else nullcontext():
+        found.collect()
 
 
 def test_state_comes_from_the_controller_that_reaches_the_mds(answers: Path, monkeypatch: pytest.MonkeyPatch) -> None:
