@@ -100,7 +100,10 @@ def _round_down(offset: int) -> int:
 
 
 def _round_up(offset: int) -> int:
-    """Round up to a whole block. Preallocation covers whole blocks, because a mapping is written back in pages."""
+    """Round up to a whole block. Preallocation covers whole blocks, because a mapping is written back in pages.
+
+    Some nodes have larger pages, but all replicas must compute the same ranges, so this cannot use the page size.
+    """
     return min(offset + -offset % BLOCK_SIZE, MAX_INT64)
 
 
