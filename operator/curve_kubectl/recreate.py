@@ -1,8 +1,8 @@
-"""Create a PVC again, so that the tool that has deployed it can go on managing it.
+"""Create a PVC again, so that the tool that has deployed it can keep managing it.
 
 The API server makes the creator of an object the *manager* of all its fields. Server-side apply, which Helm, Argo CD
 and Flux use, then refuses to change them: the next version of a chart conflicts on a label, and an expansion on the
-size. The plugin therefore *hands over* each PVC that it has created, by giving up those fields. Whoever applies a
+size. The plugin therefore *hands over* each PVC that it has created, by releasing those fields. Whoever applies a
 manifest next becomes their manager.
 
 The API server cannot do both in one request. A PVC shows whether it has been handed over, so a repeated command
@@ -42,7 +42,7 @@ def needs_handover(claim: PersistentVolumeClaim) -> bool:
 
 
 def hand_over(user: Kubectl, name: str) -> None:
-    """Give up the fields that `create_claim` has set in a PVC, unless that has been done. Raises CurveError."""
+    """Release the fields that `create_claim` has set in a PVC, unless that has been done. Raises CurveError."""
     while claim := user.get_manifest(PersistentVolumeClaim, name):
         managers = claim["metadata"].get("managedFields", [])
         others = [each for each in managers if each.get("manager") != _CREATOR]

@@ -177,7 +177,7 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
             restore = restores[namespace, each.name] = Restore(each, request.to or namespace, history)
             if _find_origin(found, request, restore) is None:
                 _check_tenant(restore, related, live_uid, is_named=bool(request.names))
-    # A volume is no longer in the trash once it has been taken back. Older sources must not take its place.
+    # A volume is no longer in the trash once it has been recovered. Older sources must not take its place.
     for origin in filter(request.admits, found.origins):
         other = restores.get((origin.namespace, origin.name))
         if request.to in ("", origin.namespace) and (other is None or _find_origin(found, request, other)):

@@ -39,7 +39,7 @@ from curve_storage.units import MiB, format_quantity
 RESTORED_LABEL = "csi.curve.io/restored"
 """The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
 ORIGIN_ANNOTATION = "csi.curve.io/restored-from"
-"""The annotation of a PersistentVolume that a restore has taken back, with the kind and the time of that source."""
+"""The annotation of a PersistentVolume that a restore has recovered, with the kind and the time of that source."""
 _BACKUP_HANDLES = ("backup.", "backup-id.")
 
 _Id = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,100}\Z")]
@@ -324,7 +324,7 @@ def complete_backups(backups: Sequence[Source], others: Sequence[Source], now: d
 def from_volume(volume: PersistentVolume, shared: bool) -> Source:
     """Return a PersistentVolume that has a `claimRef` as a source. Raises ValueError if it names no valid PVC.
 
-    One that a restore has taken back, and that has not been released again, keeps the kind and time that it had then.
+    One that a restore has recovered, and that has not been released again, keeps the kind and time that it had then.
     """
     annotations = volume.metadata.annotations
     kind, time = Kind.RETAINED.value, volume.status.last_phase_transition_time or volume.metadata.creation_timestamp

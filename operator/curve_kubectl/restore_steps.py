@@ -148,7 +148,7 @@ def set_aside(user: Kubectl, claim: PersistentVolumeClaim) -> str:
                 f"the existing PVC names pv/{volume.name}, but is not bound to it",
                 todo="Finish or cancel its migration, or delete the PVC",
             )
-        # The annotation remembers the reclaim policy, for when the volume is taken back.
+        # The annotation remembers the reclaim policy, for when the volume is recovered.
         former = volume.metadata.annotations.get(REPLACED_ANNOTATION) or policy_of(volume)
         metadata = {"annotations": {REPLACED_ANNOTATION: former}, "resourceVersion": volume.metadata.resource_version}
         user.patch(PersistentVolume, volume.name, {"metadata": metadata, "spec": {POLICY_FIELD: "Retain"}})

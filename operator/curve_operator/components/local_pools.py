@@ -232,5 +232,7 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
         return ""
     # The chunkserver has registered with a new ID, so its disk was exchanged for an empty one.
     if identity.replaces:
-        return f"the data is on the previous disk. Put that back, or give it up: curve rescue {shell_word(slot.node)}"
+        return (
+            f"the data is on the previous disk. Put that back, or declare it lost: curve rescue {shell_word(slot.node)}"
+        )
     return f"{pool.copysets_healthy} of {pool.copysets} copysets of pool {name} are healthy"

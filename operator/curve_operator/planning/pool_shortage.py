@@ -65,7 +65,7 @@ def find_local_obstacle(pool: PoolView, disks: Iterable[ChunkserverView], *, is_
     """Return why the data of a local pool cannot move to another disk at all, or ""."""
     if down := [disk.id for disk in disks if disk.pool == pool.name and disk.copysets and disk.is_unavailable]:
         return (
-            f"a disk of the local pool {pool.name} is down: bring it back, or give up its data with "
+            f"a disk of the local pool {pool.name} is down: bring it back, or declare it lost with "
             f"`curve rescue {shell_word(down[0])}`"
         )
     if not is_desired:

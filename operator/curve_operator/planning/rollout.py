@@ -241,7 +241,7 @@ class _Rollout:
 
     def _find_obstacle(self, workloads: Sequence[Manifest]) -> Obstacle | None:
         obstacle = self.scheduler.find_obstacle(workloads)
-        # A replica on a compromised node is meant to stop for good, and must not delay the new keys of the others.
+        # A replica on a compromised node is meant to stop permanently, and must not delay the others' new keys.
         is_compromised = obstacle is not None and obstacle.reason is ObstacleReason.NODE_COMPROMISED
         return None if is_compromised and _has_own_disk(workloads[0]) and not self.independence else obstacle
 

@@ -343,7 +343,7 @@ class ConsensusHost(Protocol):
         ...
 
     def rescue(self, group: int, *, term: int, epoch: int, commands: list[tuple[bytes, bytes]]) -> None:
-        """Make this member the only voter of a group that has lost its quorum for good, with its whole log.
+        """Make this member the only voter of a group that has permanently lost its quorum, with its whole log.
 
         Entries that only the other members have are lost. `commands`, each a header and a payload, are applied before
         any request is served. This does nothing if the membership has reached `epoch`, so it is safe to repeat.

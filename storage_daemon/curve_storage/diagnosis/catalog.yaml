@@ -65,7 +65,7 @@ claim_kept_for_snapshot:
   link: PVC
   summary: The PVC cannot be deleted while a VolumeSnapshot of it is not ready.
   scope: claim
-  remedy: Wait for the snapshot, or give it up with `kubectl delete volumesnapshot`.
+  remedy: Wait for the snapshot, or cancel it with `kubectl delete volumesnapshot`.
   runbook: troubleshooting/pvcs-and-pods.md#a-volumesnapshot-fails
 
 node_down:
@@ -276,7 +276,7 @@ local_volumes_unavailable:
   detail: Other volumes are not affected.
   remedy: >-
     Bring the node or disk back, or free up space on it. If it is permanently lost,
-    [give up its data](../how-to/pools.md#recover-from-a-lost-local-disk) with `curve rescue`.
+    [declare it lost](../how-to/pools.md#recover-from-a-lost-local-disk) with `curve rescue`.
   runbook: CurveLocalVolumesUnavailable
 data_rescued:
   effect: degraded
@@ -367,7 +367,7 @@ object_store_unavailable:
     - Requests to the object stores of file systems {} fail.
   explains: [volume_stalled, mount_failed, unsent_writes_old, resource_not_serving, maintenance_failing]
   remedy: >-
-    Check that the store is running and reachable, and that its credentials are valid. If it is gone for good,
+    Check that the store is running and reachable, and that its credentials are valid. If it is permanently lost,
     [restore the PVCs](../how-to/restore-backups.md#replace-a-pvc) in another file system, with
     `kubectl curve restore --replace --from backup --class OLD=NEW`.
   runbook: CurveObjectStoreUnavailable
@@ -402,7 +402,7 @@ provisioning_failed:
   scope: claim
   remedy: >-
     Follow the advice in the driver's message. Kubernetes retries automatically. If the PVC waits for a former cluster's
-    backup that is gone for good, accept an empty volume with the annotation csi.curve.io/restore-from=none.
+    backup that is permanently lost, accept an empty volume with the annotation csi.curve.io/restore-from=none.
 claim_pending:
   <<: *pending
   severity: info
@@ -505,7 +505,8 @@ chunkserver_unstable:
   summary: A disk has stopped sending heartbeats.
   headline: ["Disk {} has stopped sending heartbeats.", "Disks {} have stopped sending heartbeats."]
   explains: *without_disk
-  remedy: Check its pod and its node, and restart it. If it is lost for good and data has no quorum, run `curve rescue`.
+  remedy: >-
+    Check its pod and its node, and restart it. If it is permanently lost and data has no quorum, run `curve rescue`.
 replica_behind:
   <<: &redundancy
     effect: degraded
@@ -605,7 +606,7 @@ backup_store_unavailable:
   explains:
     [backup_failed, backup_stale, metadata_backup_failed, restore_waiting, snapshot_failed, schedule_failing]
   remedy: >-
-    Check that the store is reachable, and that its credentials are valid. If it is gone for good,
+    Check that the store is reachable, and that its credentials are valid. If it is permanently lost,
     [set another backup target](../how-to/back-up.md#set-the-backup-target). `curve backup cancel` ends a task that waits for it.
   runbook: CurveBackupStoreUnavailable
 backup_failed:
@@ -782,7 +783,7 @@ resource_waiting:
   headline: ["{} has been waiting for a long time.", "{} have been waiting for a long time."]
   thresholds: {minutes: 15}
   remedy: >-
-    Moving data can take hours. Otherwise provide what the message names, or take back the last change of the spec.
+    Moving data can take hours. Otherwise provide what the message names, or revert the last change of the spec.
     `kubectl describe` lists everything that the resource waits for.
   runbook: troubleshooting/cluster.md#a-rollout-is-stuck
 upgrade_unfinished:

@@ -97,7 +97,7 @@ class FeatureLevelManager:
         pending = self.pending_level()
         if pending is None:
             return ""
-        # A lost local disk cannot be upgraded. If there is one, `suggest_rescue` tells how to give it up.
+        # A lost local disk cannot be upgraded. If there is one, `suggest_rescue` tells how to declare it lost.
         if pending.behind:
             return f"{join_truncated(pending.behind)} must be upgraded first{self._context.suggest_rescue()}"
         now = "To raise it now: curve feature-level raise"

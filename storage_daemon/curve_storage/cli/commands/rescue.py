@@ -91,7 +91,7 @@ def _render(out: Console, reply: mds_pb2.RescueReply) -> None:
     print_table("Lost disks:", reply.disks, DISK_COLUMNS)
     print_table("Affected volumes:", reply.volumes, VOLUME_COLUMNS)
     print_table("Affected file systems:", reply.filesystems, FILESYSTEM_COLUMNS)
-    print_table("Down, but not declared lost. To give one up: curve rescue ID", reply.candidates, DISK_COLUMNS)
+    print_table("Down, but not declared lost. To declare one lost: curve rescue ID", reply.candidates, DISK_COLUMNS)
     if reply.disks:
         for line in _describe_copysets(reply):
             out.print(line)

@@ -54,7 +54,7 @@ def _describe(context: MdsContext, loss: VolumeLoss) -> str:
 def _check_successors(context: MdsContext) -> Iterable[HealthReason]:
     waiting = Counter(each.pool for each in context.tables.lost_copysets.values() if not each.successor)
     for pool in context.tables.pools.values():
-        # The node of a local pool may be gone for good, and no other volume needs that pool.
+        # The node of a local pool may be permanently lost, and no other volume needs that pool.
         if waiting[pool.id] and not pool.is_local:
             yield HealthReason(
                 "recovery_stuck",

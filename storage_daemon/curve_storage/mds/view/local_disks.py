@@ -100,5 +100,5 @@ def suggest_rescue(tables: Tables, monitor: ClusterMonitor, now: float) -> str:
     """
     for pool in tables.pools.values():
         if disks := list_missing_disks(tables, monitor, pool, now):
-            return f". If a local disk is permanently lost, give up its data first: curve rescue {shell_word(disks[0])}"
+            return f". If a local disk is permanently lost, declare it lost first: curve rescue {shell_word(disks[0])}"
     return ""
