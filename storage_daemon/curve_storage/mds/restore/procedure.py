@@ -109,7 +109,7 @@ class RestoreProcedure:
             lost = set(tables.lost), set(tables.lost_copysets)
             self._inventory = await inventory.take_in_passes(self._ask_copysets)
             # A further loss changes which disks to wait for, and which replies and records can be trusted.
-            if lost == (tables.lost, tables.lost_copysets.keys()):
+            if lost == (set(tables.lost), set(tables.lost_copysets)):
                 break
         await self._apply_inventory(silent_pools)
 
