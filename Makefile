@@ -142,6 +142,9 @@ samples: etcd ## Add the missing samples of this version's disk, wire and backup
 site: setup ## Build the documentation site in build/site; fails on broken links
 	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site
 
+words: setup ## Count the hand-written words in docs; ARGS="PAGE..." counts single pages
+	@python scripts/count_words.py $(ARGS)
+
 screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in its guide
 	unshare --mount python -m tests.integration.observability.screenshots
 
