@@ -48,6 +48,7 @@ check: setup ## Check formatting, lint, types and import layers
 
 docs: setup ## Regenerate the reference pages, runbooks and alert rules
 	python docs/generate.py
+	python -m tests.simulation.mutations
 	python -m bench.harness.chart
 
 bench: setup ## List the benchmarks; NAME=block runs one, with ARGS="..."

@@ -1,7 +1,7 @@
 """The registry of all mutations, each with the check that must detect it.
 
 A mutation patches the product for one test. `scenarios/test_mutations.py` verifies that the check then fails, and that
-it passes without the mutation. docs/development/simulation.md lists the same mutations.
+it passes without the mutation. `make docs` lists the mutations in docs/development/mutations.md.
 """
 
 from __future__ import annotations
