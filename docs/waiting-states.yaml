@@ -120,7 +120,7 @@ states:
     remedy: Declare the disks lost, as `curve metadata status` says
     tests:
     - tests/simulation/scenarios/test_rescue.py::test_rescue_lets_a_restore_of_the_metadata_finish
-    - tests/simulation/scenarios/test_lost_copysets.py::test_restore_gets_past_disks_and_pools_that_were_removed_after_the_backup
+    - tests/simulation/scenarios/test_restores_after_changes.py::test_backup_from_before_a_pool_was_deleted_is_restored_without_a_loss
   - state: The cluster stays degraded after such a restore
     waits_for: A review of the differences
     findings: [restore_findings]

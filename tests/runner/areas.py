@@ -94,7 +94,7 @@ AREAS = {
     "mds": Area(
         unit="mds",
         simulation="drains isolated_chunkservers mds_* members_that_store_nothing metadata_restores new_segments "
-        "random_lossy_restores rebuilds space",
+        "random_lossy_restores rebuilds restores_after_changes space",
         integration="mds playground/test_metadata_backups.py playground/test_restored_etcd.py",
     ),
     "observability": Area(unit="dashboard diagnosis telemetry", integration="observability", needs_all_tools=True),

@@ -1743,6 +1743,8 @@ class MetadataMark(_message.Message):
     STAMP_FIELD_NUMBER: _builtins.int
     CHUNKSERVERS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
+    DELETED_POOLS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     term: _builtins.int
     stamp: _builtins.int
@@ -1751,6 +1753,11 @@ class MetadataMark(_message.Message):
     Includes metaservers, and omits retired ones.
     """
     pools: _builtins.bytes
+    retired: _builtins.bytes
+    """What had been removed by then. A restore of an older backup repeats these removals.
+    Omits the disks that were declared lost.
+    """
+    deleted_pools: _builtins.bytes
     def __init__(
         self,
         *,
@@ -1759,10 +1766,12 @@ class MetadataMark(_message.Message):
         stamp: _builtins.int = ...,
         chunkservers: _builtins.bytes = ...,
         pools: _builtins.bytes = ...,
+        retired: _builtins.bytes = ...,
+        deleted_pools: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "cluster_id", b"cluster_id", "pools", b"pools", "stamp", b"stamp", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "cluster_id", b"cluster_id", "deleted_pools", b"deleted_pools", "pools", b"pools", "retired", b"retired", "stamp", b"stamp", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

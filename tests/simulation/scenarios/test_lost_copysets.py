@@ -426,41 +426,6 @@ def test_restore_waits_for_the_heartbeat_of_a_survivor_that_alone_remembers_the_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["pool deleted", "pool deleted and disks removed"])
-def test_restore_gets_past_disks_and_pools_that_were_removed_after_the_backup(change: str) -> None:
-    async def scenario(admin: LossAdministrator) -> None:
-        await admin.create("/v", "abcd")
-        machines = [StorageMachine(world, number + 4, pool="other") for number in range(3)]
-        for machine in machines:
-            world.chunkservers.append(machine)
-            world.scheduler.later(0.01, machine.process.start)
-        await admin.until("all disks have registered", lambda: all(each.serving for each in machines))
-        ids = [each.host.member_id for each in machines]
-        await asyncio.sleep(2)
-        await admin.call(admin.mds.topology.CreatePool, pb.CreatePoolRequest(name="other", copysets=1))
-        await admin.until("all replicas exist", lambda: not admin.tables.unestablished)
-        backup = admin.back_up_metadata()
-        await admin.call(admin.mds.topology.DeletePool, pb.DeletePoolRequest(name="other"))
-        await asyncio.sleep(15)
-        if change != "pool deleted":
-            for machine in machines:
-                world.kill(machine.process, power=True)
-        restore = asyncio.ensure_future(admin.restore_metadata(backup))
-        if change != "pool deleted":
-            await admin.until("the restore waits", lambda: "curve rescue" in admin.world.term().restore.status)
-            await declare_lost(admin, ids)
-        await asyncio.wait_for(restore, 60)
-        await admin.call(admin.mds.topology.DeletePool, pb.DeletePoolRequest(name="other"))
-        await admin.until_reasons()
-        await admin.expect({"/v": "abcd"})
-
-    world = World(5)
-    world.storm = False
-    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
-    run_to_end(LossAdministrator(world, scenario), simulated(world))
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("contents", ["a...", "...."], ids=["used", "blank"])
 def test_rescue_during_a_restore_and_a_second_restore_keep_intact_data(contents: str) -> None:
     async def scenario(admin: LossAdministrator) -> None:

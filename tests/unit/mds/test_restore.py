@@ -502,7 +502,8 @@ async def test_pool_that_was_recreated_after_the_backup_gets_its_name_back(scene
     await asyncio.wait_for(scene.restore(backup), 60)
     assert not scene.term.context.tables.lost
     names = {pool.id: pool.name for pool in scene.term.context.tables.pools.values()}
-    assert names == {1: "default", old.id: f"deleted-{old.id}", new.id: "second"}
+    assert names == {1: "default", new.id: "second"}
+    assert scene.term.pools.require_pool("second").id == new.id
 
 
 @pytest.mark.virtual_time

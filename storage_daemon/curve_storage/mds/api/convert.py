@@ -431,7 +431,8 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
 
 def mark(message: pb.MetadataMark) -> MetadataMark:
     """Convert the mark by which a chunkserver shows the newest state of the metadata that it has seen."""
-    return MetadataMark(message.cluster_id, message.term, message.stamp, message.chunkservers, message.pools)
+    bitmaps = message.chunkservers, message.pools, message.retired, message.deleted_pools
+    return MetadataMark(message.cluster_id, message.term, message.stamp, *bitmaps)
 
 
 def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
@@ -465,7 +466,13 @@ def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
         now_ms=result.now_ms,
         cluster_level=result.level,
         mark=pb.MetadataMark(
-            cluster_id=mark.cluster, term=mark.term, stamp=mark.stamp, chunkservers=mark.chunkservers, pools=mark.pools
+            cluster_id=mark.cluster,
+            term=mark.term,
+            stamp=mark.stamp,
+            chunkservers=mark.chunkservers,
+            pools=mark.pools,
+            retired=mark.retired,
+            deleted_pools=mark.deleted_pools,
         ),
     )
 

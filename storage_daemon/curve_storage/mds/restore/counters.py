@@ -59,7 +59,7 @@ async def advance_past(
     filesystem_ids = (partition.filesystem for _, partition in inventory.partitions)
     # A copyset can have a member that has no record.
     chunkserver_ids = [*tables.chunkservers, *tables.copysets_of]
-    reported_pool_ids = (pool for pool, _copyset in context.monitor.holders)
+    pool_ids = [*tables.deleted_pools, *(pool for pool, _copyset in context.monitor.holders)]
     advances = {
         # An entry is a volume or a directory.
         "entry": _Advance(max(inventory.volumes, default=0), margin=_MARGIN, minimum=now * _ENTRY_IDS_PER_SECOND),
@@ -76,7 +76,7 @@ async def advance_past(
         # The minimum, one ID per second, is what skips the file systems of which no partition was reported.
         "filesystem": _Advance(max(filesystem_ids, default=0), margin=1, minimum=now),
         "chunkserver": _Advance(max([0, *chunkserver_ids]), margin=_UNSEEN_IDS),
-        "pool": _Advance(max(reported_pool_ids, default=0), margin=_UNSEEN_IDS),
+        "pool": _Advance(max(pool_ids, default=0), margin=_UNSEEN_IDS),
     }
     for name, advance in advances.items():
         highest = max(advance.highest_seen, tables.counters.get(name, 0))

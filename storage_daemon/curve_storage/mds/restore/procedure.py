@@ -19,7 +19,7 @@ restore. They are fenced only if that is uncertain. A *finding* is a record that
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec.structs import replace
 
@@ -27,8 +27,16 @@ from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.health_checks.reason import describe_server, join_truncated, list_copysets
-from curve_storage.mds.rescue.survivors import Assessor, Outcome
-from curve_storage.mds.restore import counters, filesystems, inventory, load_backup, losses, pools, silent_chunkservers
+from curve_storage.mds.restore import (
+    counters,
+    filesystems,
+    inventory,
+    load_backup,
+    losses,
+    pools,
+    removals,
+    silent_chunkservers,
+)
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.restore.volume_restorer import VolumeRestorer, delete_in_batches, without_lost_key
 from curve_storage.mds.state import key_activations, restore_findings
@@ -41,7 +49,6 @@ from curve_storage.mds.state.records import (
     RestoreRecord,
 )
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.topology.metadata_stamp import STAMP
 from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.view.builder import RETIRED
@@ -106,10 +113,10 @@ class RestoreProcedure:
         tables = self._context.tables
         while True:
             silent_pools = await self._await_chunkservers()
-            lost = set(tables.lost), set(tables.lost_copysets)
+            lost = set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)
             self._inventory = await inventory.take_in_passes(self._ask_copysets)
             # A further loss changes which disks to wait for, and which replies and records can be trusted.
-            if lost == (set(tables.lost), set(tables.lost_copysets)):
+            if lost == (set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)):
                 break
         await self._apply_inventory(silent_pools)
 
@@ -153,6 +160,7 @@ class RestoreProcedure:
                 break
             await asyncio.sleep(left + _POLL_INTERVAL)
         while True:
+            await self._repeat_removals()
             async with context.topology_lock:
                 await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
             leaderless = pools.unrecorded(context.tables, context.monitor)
@@ -184,29 +192,15 @@ class RestoreProcedure:
         keys = sorted(self._context.tables.copysets)
         while True:
             await inventory.collect(self._context, self._caller, keys, cluster_inventory)
-            await self._give_up_deleted(cluster_inventory.unreached)
+            await self._repeat_removals()
             keys = sorted(cluster_inventory.unreached.keys() & self._context.tables.copysets.keys())
             if not keys:
                 return
             await self._wait_for({key: cluster_inventory.unreached[key] for key in keys})
 
-    async def _give_up_deleted(self, keys: Iterable[CopysetKey]) -> None:
-        """Give up those of these copysets whose pool was deleted after the backup, and of which no replica is left.
-
-        Their disks may be in use for another pool, so the administrator must not have to declare them lost.
-        """
-        context = self._context
-        tables = context.tables
-        latest_chunkservers, latest_pools = self._version_guard.latest_topology()
-        if not latest_chunkservers:
-            return
-        async with context.topology_lock:
-            assessor = Assessor(tables, context.monitor, tables.lost, context.clock.monotonic())
-            deleted = (key for key in keys if key[0] not in latest_pools and key in tables.copysets)
-            unheld = (key for key in deleted if not context.monitor.holders.get(key))
-            await lost_copysets.give_up(
-                context, [key for key in unheld if assessor.assess(key).outcome is Outcome.NO_SURVIVOR]
-            )
+    async def _repeat_removals(self) -> None:
+        async with self._context.topology_lock:
+            await removals.repeat(self._context, *self._version_guard.latest_removals())
 
     async def _raise_level(self) -> None:
         """Raise the restored feature level to the one that the copysets have already reached."""

@@ -24,6 +24,8 @@ class MetadataMark(NamedTuple):
         stamp: The version number, which increases as the metadata changes.
         chunkservers: A bitmap of the IDs of the chunkservers and metaservers that were not retired at that version.
         pools: A bitmap of the IDs of the pools at that version.
+        retired: A bitmap of the IDs of those servers that had been emptied and retired. It omits the lost ones.
+        deleted_pools: A bitmap of the IDs of the pools that had been deleted.
     """
 
     cluster: str = ""
@@ -31,6 +33,8 @@ class MetadataMark(NamedTuple):
     stamp: int = 0
     chunkservers: bytes = b""
     pools: bytes = b""
+    retired: bytes = b""
+    deleted_pools: bytes = b""
 
 
 NO_MARK = MetadataMark()
@@ -98,3 +102,9 @@ class NewestMarks:
 
     def pool_ids(self) -> set[int]:
         return {each for mark in self._marks for each in _from_bitmap(mark.pools)}
+
+    def retired_ids(self) -> set[int]:
+        return {each for mark in self._marks for each in _from_bitmap(mark.retired)}
+
+    def deleted_pool_ids(self) -> set[int]:
+        return {each for mark in self._marks for each in _from_bitmap(mark.deleted_pools)}

@@ -121,8 +121,9 @@ class StampIssuer:
         if not (self._begun and self._confirmation.is_confirmed):
             return NO_MARK
         if self._commits_at_mark != state.commits:
-            in_use = (record.id for record in tables.chunkservers.values() if record.admin != RETIRED)
+            in_use = {record.id for record in tables.chunkservers.values() if record.admin != RETIRED}
+            retired = tables.chunkservers.keys() - in_use - tables.lost
             version = tables.cluster.cluster_id, tables.cluster.terms[-1][0], tables.counters[STAMP]
-            self._mark = MetadataMark(*version, to_bitmap(in_use), to_bitmap(tables.pools))
+            self._mark = MetadataMark(*version, *map(to_bitmap, (in_use, tables.pools, retired, tables.deleted_pools)))
             self._commits_at_mark = state.commits
         return self._mark

@@ -104,6 +104,10 @@ class MetadataVersionGuard:
         """
         return self._marks_for_restore.chunkserver_ids(), self._marks_for_restore.pool_ids()
 
+    def latest_removals(self) -> tuple[set[int], set[int]]:
+        """Return the IDs of the retired chunkservers and of the deleted pools, from the marks of `latest_topology`."""
+        return self._marks_for_restore.retired_ids(), self._marks_for_restore.deleted_pool_ids()
+
     # ---- Checking the versions that chunkservers report
 
     def check_mark(self, chunkserver: int, mark: MetadataMark, *, witness: bool = True) -> None:

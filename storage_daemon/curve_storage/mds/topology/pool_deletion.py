@@ -48,7 +48,7 @@ class PoolDeletion:
             with self._pools.closing(pool.id):
                 pool = replace(pool, complete=False, deleting=True)
                 await context.state.commit(pool)
-            await _finish_deletion(context, pool)
+            await finish_deletion(context, pool)
 
     def _check_empty(self, pool: PoolRecord) -> None:
         """Raise InUse or FailedPrecondition unless it is certain that the pool holds no data."""
@@ -100,7 +100,7 @@ class PoolDeletion:
             )
 
 
-async def _finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
+async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
     """Delete the copysets of a pool that is being deleted, and keep the pool's record only as a tombstone.
 
     The caller must hold the topology lock.

@@ -6,7 +6,7 @@ metadata (see `curve_storage.mds.topology.metadata_version`). Only the MDS compa
 enough servers have confirmed its metadata. This module therefore stores any version that differs from the last.
 
 The mark's fields `chunkservers` and `pools` are bitmaps of the IDs that existed at that version. A restore of the
-metadata learns from them what was added after its backup.
+metadata learns from them what was added after its backup, and from `retired` and `deleted_pools` what was removed.
 
 The file also holds three values that the next start needs:
 
@@ -68,6 +68,8 @@ class MetadataVersionFile:
             self.stored = mds_pb2.MetadataMark(
                 cluster_id=body["cluster"], term=body["term"], stamp=body["stamp"],
                 chunkservers=bytes.fromhex(body.get("chunkservers", "")), pools=bytes.fromhex(body.get("pools", "")),
+                retired=bytes.fromhex(body.get("retired", "")),
+                deleted_pools=bytes.fromhex(body.get("deleted_pools", "")),
             )  # fmt: skip
             self.now_ms = int(body.get("now_ms", 0))
             self.kept_ms = int(body.get("kept_ms", self.now_ms))
@@ -107,6 +109,7 @@ class MetadataVersionFile:
                 "cluster": received.cluster_id, "term": received.term, "stamp": received.stamp, "now_ms": now_ms,
                 "kept_ms": kept_ms, "election_timeout_ms": timeout_ms,
                 "chunkservers": received.chunkservers.hex(), "pools": received.pools.hex(),
+                "retired": received.retired.hex(), "deleted_pools": received.deleted_pools.hex(),
             }
         )  # fmt: skip
         try:
