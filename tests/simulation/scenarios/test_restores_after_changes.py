@@ -17,6 +17,7 @@ from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine, World
 from tests.simulation.runtime.patches import simulated
 from tests.simulation.scenarios.test_lost_copysets import LossAdministrator
+from tests.simulation.scenarios.test_metadata_restores import destroyed, unreachable
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -106,3 +107,37 @@ def test_backup_from_before_a_pool_was_deleted_is_restored_without_a_loss(disks:
         await admin.expect({"/v": "a..."})
 
     run(scenario)
+
+
+def test_clone_keeps_its_source_if_only_a_lost_copyset_has_recorded_the_snapshot() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        backup = admin.back_up_metadata()
+        await admin.create("/v", "....")
+        ((volume, home),) = admin.tables.homes.items()
+        first, second = home.copysets
+        writer = await admin.open("/v")
+        # The data, and the facts of the clone, go to other copysets than the facts of the source.
+        with unreachable(first, second):
+            await writer._lookup.get(0, allocate=True)
+        await writer.close()
+        await admin.write("/v", "aaa.")
+        with unreachable(first):
+            await admin.snapshot("/v@s")
+            await asyncio.sleep(2)
+            with unreachable(first, second):
+                await admin.clone("/v@s", "/clone")
+                await admin.write("/clone", "c...")
+        with destroyed(second):
+            for _ in range(2):
+                await admin.restore_metadata(backup)
+                await admin.settle()
+            await admin.write("/v", "bbb.")
+            await admin.expect({"/v": "bbb.", "/clone": "caa."})
+            await admin.delete("/v")
+            await asyncio.sleep(20)
+            await admin.expect({"/clone": "caa."})
+            await admin.flatten("/clone")
+            await admin.until("the source is removed", lambda: volume not in admin.tables.entries)
+            await admin.expect({"/clone": "caa."})
+
+    run(scenario, copysets=4)

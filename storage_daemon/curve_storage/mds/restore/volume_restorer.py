@@ -96,6 +96,7 @@ class VolumeRestorer:
         async for facts in cooperatively(restored.values(), 20):
             # These checks compare volumes with each other, so they need the facts of all. A group snapshot that looks
             # incomplete is kept if disks are lost, because those may have had the missing facts.
+            volumes.keep_sources(facts, restored, traces_of)
             volumes.settle_references(facts, restored)
             if trusts_absence:
                 volumes.hide_partial_groups(facts, restored)

@@ -58,6 +58,24 @@ def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
     return all(key in tables.copysets for key in home.copysets)
 
 
+def keep_sources(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts], traces_of: Mapping[int, VolumeTraces]) -> None:
+    """Give a restored clone's sources a hidden snapshot in place of each one that only lost disks have recorded.
+
+    The copysets keep the data that the clone reads. Without the record, it could never be flattened, nor its source
+    removed. A volume's `sn` exceeds the numbers of all its snapshots, so it tells a missed snapshot from a deleted one.
+    """
+    for volume, sn in facts.entry.sources:
+        if (source := volumes.get(volume)) is None or traces_of[volume].deleted:
+            continue
+        if source.entry.sn <= sn < traces_of[volume].sn and all(each.sn != sn for each in source.snapshots):
+            # Its range of serial numbers is unknown, so it gets only the segments that it certainly includes.
+            first = source.entry.first_serial
+            end = max([first, *(each.end_serial for each in source.snapshots)])
+            missed = SnapshotRecord(volume=volume, name="", sn=sn, size=source.entry.size, hidden=True, readable=False)
+            missed = replace(missed, first_serial=first, end_serial=end)
+            source.snapshots = sorted([*source.snapshots, missed], key=lambda each: each.sn)
+
+
 def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) -> None:
     """Drop a restored clone's references to source snapshots that no longer exist.
 
