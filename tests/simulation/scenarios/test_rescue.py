@@ -18,7 +18,7 @@ from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.consensus.api import GroupStatus, Role
 from curve_storage.errors import FailedPrecondition, Fenced, NotFound
-from curve_storage.fs.admin import fsck, lifecycle, partitions
+from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
@@ -488,6 +488,41 @@ def test_file_system_is_reported_if_the_restored_metadata_and_the_survivor_both_
     world.ledger = SimpleNamespace(applied=lambda *_: None)  # The ledger would object to the loss of commands.
     world.chunkservers += [MetaMachine(world, number + 1) for number in range(6)]
     run_to_end(Rescuer(world, scenario, 3), simulated_files(world))
+
+
+@slow
+@pytest.mark.parametrize("missed_by", ["the survivor", "the survivor and the backup"])
+def test_partition_that_was_missed_can_be_created_again_without_reusing_inode_numbers(missed_by: str) -> None:
+    async def scenario(site: Rescuer) -> None:
+        survivor, *others = site.disks
+
+        async def create(name: str, partition: int = 0) -> int:
+            await quotas.create(site.connection, FILESYSTEM, name, max_bytes=0, partition=partition)
+            async with lifecycle.admin_access(site.connection, FILESYSTEM) as (_, metadata):
+                return (await quotas.get(metadata, FILESYSTEM, name)).ino
+
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await create("kept")
+        await asyncio.sleep(1)
+        backup = site.back_up_metadata()
+        site.stop(survivor)
+        await partitions.grow(site.connection, FILESYSTEM, 2)
+        missed = await create("missed", partition=1)
+        await site.lose(*others)
+        site.start(survivor)
+        if "backup" in missed_by:
+            await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+            await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await asyncio.sleep(3)
+        await site.rescue(*others)
+        await site.until_rescued()
+        await partitions.grow(site.connection, FILESYSTEM, 2, recreate="backup" not in missed_by)
+        assert await create("new", partition=1) > missed, "an inode number was issued twice"
+        await quotas.usage(site.connection, FILESYSTEM, "kept")
+        Disk(site.process)  # The check needs a temporary directory.
+        assert not (await fsck.run(site.connection, FILESYSTEM)).problems
+
+    run(scenario, files=True)
 
 
 @slow

@@ -33,15 +33,18 @@ def show_partitions(
     add: Annotated[
         int, typer.Option(min=0, max=MAX_PARTITIONS, help="First add this many partitions. They cannot be removed.")
     ] = 0,
+    recreate: Annotated[
+        bool, typer.Option("--recreate", help="First replace the partitions that a rescue has lost with empty ones.")
+    ] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Show or add the metadata partitions of a file system. Each quota directory is in one partition."""
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        if add:
+        if add or recreate:
             present = (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).partitions
-            await partitions.grow(cluster, name, len(present) + add)
+            await partitions.grow(cluster, name, len(present) + add, recreate=recreate)
         return await _describe(cluster, name)
 
     rows = run_on_cluster(config, work)

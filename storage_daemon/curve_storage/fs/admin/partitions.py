@@ -23,33 +23,37 @@ from curve_storage.fs.protocol.requests.space import ReportPartitions
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
+from curve_storage.untrusted import shell_word
 
 PROBE_TIMEOUT: Final = 2.0
 """Seconds after which a partition that has not answered is left out of a decision."""
+_INOS_OF_LOST_PARTITION: Final = (1 << 32) - 1
 
 
-async def grow(cluster: Cluster, name: str, count: int) -> None:
+async def grow(cluster: Cluster, name: str, count: int, *, recreate: bool = False) -> None:
     """Add partitions until a file system has `count` of them. An interrupted call continues when it is repeated.
+
+    With `recreate`, the partitions that are missing after a rescue are replaced with empty ones.
 
     Raises NotFound, InvalidArgument if `count` is out of range, or another CurveError.
     """
     service = cluster.mds.filesystems
     async with admin_access(cluster, name) as (grant, metadata):
         reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
+        for active in range(1, len(reserved.partitions)) if recreate else ():
+            await _format(metadata, reserved, active << INO_BITS | ROOT_INO)
         for pending in reserved.pending_partitions:
             partition_ino = pending.number << INO_BITS | ROOT_INO
             # If the root already refers to directories in this partition, it existed before and the MDS has lost it.
-            if (await metadata.query(ROOT_INO, ListReferrals(pending.number))).referrals:
+            if not recreate and (await metadata.query(ROOT_INO, ListReferrals(pending.number))).referrals:
                 raise FailedPrecondition(
                     f"cannot add partition {pending.number}: a partition with this number already has directories",
                     where=name,
-                    todo="If a metadata restore has skipped its copyset, repeat the restore with all metaservers",
+                    todo="Recover it: curve metadata restore --in-place --force. If its disks are lost, give up its "
+                    f"files: curve fs partitions {shell_word(name)} --add 1 --recreate",
                 )
-            # The MDS has only reserved the partition. It becomes active after it has been formatted like partition 0.
-            root = await metadata.query(ROOT_INO, DescribePartition())
-            now = int(cluster.clock.wall() * 1e9)
-            settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
-            await metadata.execute(partition_ino, FormatPartition(now, *settings, encrypted=reserved.encrypted))
+            # The MDS has only reserved the partition. It becomes active after it has been formatted.
+            await _format(metadata, reserved, partition_ino)
             # All partitions share the quota and the store, so tell the new one how much the others use.
             others = await read_totals(metadata, excluded_ino=partition_ino)
             await metadata.execute(partition_ino, ReportPartitions(others))
@@ -58,6 +62,16 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
             root = await metadata.query(ROOT_INO, DescribePartition())
             await metadata.execute(partition_ino, SetQuota(root.max_bytes, root.max_files))
             await metadata.execute(partition_ino, SetTrashRetention(root.trash_retention_seconds))
+
+
+async def _format(metadata: MetadataClient, filesystem: pb.Filesystem, partition_ino: int) -> None:
+    """Create a partition with the settings of partition 0. One that exists is not changed."""
+    root = await metadata.query(ROOT_INO, DescribePartition())
+    now = int(metadata.clock.wall() * 1e9)
+    settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
+    # `history` is 0 until disks are lost, which may have had a partition with this number that has left no trace.
+    skipped = _INOS_OF_LOST_PARTITION if filesystem.history else 0
+    await metadata.execute(partition_ino, FormatPartition(now, *settings, filesystem.encrypted, skipped))
 
 
 async def locate(cluster: Cluster, filesystem: pb.Filesystem) -> list[mds_pb2.Copyset]:

@@ -119,6 +119,7 @@ def _format(partition: Partition, wall: int, command: FormatPartition) -> None:
     partition.state.trash_retention_ms = command.trash_retention * 1000
     quotas.set_quota(partition, SetQuota(command.max_bytes, command.max_files))
     directories.create_root(partition, command.time)
+    partition.state.ino_counter += command.skipped_inos
 
 
 def _exclusive_leases(partition: Partition) -> set[int]:

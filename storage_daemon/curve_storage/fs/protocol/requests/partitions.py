@@ -40,6 +40,7 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
         retention: Seconds for which inodes and objects are kept after the last reference to them is removed.
         trash_retention, max_bytes, max_files: The initial values for `SetTrashRetention` and `SetQuota`.
         encrypted: Whether to refuse slices that are not encrypted.
+        skipped_inos: How many inode numbers to leave unused, because a lost partition may have issued them.
     """
 
     time: Time
@@ -48,6 +49,7 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
     max_bytes: Number = 0
     max_files: Number = 0
     encrypted: bool = False
+    skipped_inos: Uint32 = 0
 
     traits = administrator_traits(when_full=WhenFull.WAIT)
 
