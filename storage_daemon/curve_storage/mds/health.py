@@ -205,7 +205,9 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
 def _check_rescued_data(context: MdsContext) -> Iterable[HealthReason]:
     """Report the volumes and file systems that may have lost writes in a rescue, until that is accepted."""
     tables = context.tables
-    volumes = [entry for each in sorted(tables.rescued_volumes) if not (entry := tables.entries[each]).is_deleted]
+    volumes = [
+        entry for each in sorted(tables.rescued_volumes) if tables.has_usable_data(entry := tables.entries[each])
+    ]
     filesystems = [each.name for each in tables.filesystems.values() if each.rescued_ms]
     names = [list_volumes(context, volumes)] if volumes else []
     if filesystems:

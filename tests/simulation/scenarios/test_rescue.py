@@ -28,7 +28,7 @@ from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.holder import NodeHolder
-from curve_storage.proto import filesystems_pb2
+from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.copysets import _write_damage_marker
 from curve_storage.rpc import holder_messages
@@ -672,6 +672,67 @@ def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one(is_re
         assert cache_keys[0] != cache_keys[1], "a node would serve the lost write from its cache"
 
     run(scenario, files=True)
+
+
+@slow
+def test_file_system_that_is_adopted_after_a_rescue_is_reported_and_gets_new_disk_caches() -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup = site.back_up_metadata()
+        before = await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await site.rescue_after(partial(create_file, await site.mount(1), "missed"))
+        assert "filesystem_found" in await site.restore_metadata(backup)
+        request = metadata_pb2.AdoptRequest(id=before.id, name=FILESYSTEM, store=before.store, prefix=before.prefix)
+        await lifecycle.adopt(site.connection, request)
+        after = await site.call(site.mds.filesystems.Get, filesystems_pb2.NameRequest(name=FILESYSTEM))
+        assert FILESYSTEM in site.reasons().get("data_rescued", "")
+        assert after.history != before.history
+
+    run(scenario, files=True)
+
+
+@slow
+def test_snapshot_that_has_outlived_its_volume_is_reported() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+
+        async def missed() -> None:
+            await site.write("/v", "wxyz")
+            await site.snapshot("/v@s")
+            await site.delete("/v", keep_snapshots=True)
+
+        (volume,) = site.tables.homes
+        await site.rescue_after(missed)
+        await site.expect({f"{volume}@s": "abcd"})
+        await site.accept("/v")
+
+    run(scenario)
+
+
+@slow
+def test_volume_that_is_back_in_the_trash_after_a_rescue_is_reported_and_kept() -> None:
+    async def scenario(site: Rescuer) -> None:
+        survivor, *others = site.disks
+        await site.create("/v", "abcd")
+        (volume,) = site.tables.homes
+        await site.call(site.mds.namespace.DeleteVolume, pb.DeleteVolumeRequest(volume=pb.VolumeRef(id=volume)))
+        await asyncio.sleep(2)
+        backup = site.back_up_metadata()
+        site.stop(survivor)
+        await site.call(site.mds.namespace.RecoverVolume, pb.RecoverVolumeRequest(volume=pb.VolumeRef(id=volume)))
+        await site.lose(*others)
+        site.start(survivor)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.rescue(*others)
+        await site.until_rescued()
+        site.replace(*others)
+        await asyncio.sleep(20)
+        await site.accept("the deleted /v")
+        await asyncio.sleep(2)
+        await site.call(site.mds.namespace.RecoverVolume, pb.RecoverVolumeRequest(volume=pb.VolumeRef(id=volume)))
+        await site.expect({"/v": "abcd"})
+
+    run(scenario)
 
 
 @slow

@@ -12,7 +12,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.rescue.survivors import Assessor, Outcome
 from curve_storage.mds.rescue.volumes import find_volumes
-from curve_storage.mds.state.records import DELETING, EntryRecord
+from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.builder import find_suspect_copysets
 from curve_storage.mds.view.lost_data import find_volume_losses
@@ -40,7 +40,7 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
     for entry, keys in await _find_affected(tables, outcomes.keys()):
         for name in find_store_users(tables.filesystems.values(), entry):
             store_copysets[name].update(keys)
-        if entry.status != DELETING or entry.id in losses:
+        if tables.has_usable_data(entry) or entry.id in losses:
             data = _count_outcomes(keys, outcomes)
             if (loss := losses.get(entry.id)) is not None:
                 data.lost_bytes = loss.size

@@ -43,7 +43,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.state import key_records, restore_findings
-from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
+from curve_storage.mds.state.records import EPOCH_JUMP, META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import LazyCopysetViews
 from curve_storage.mds.view.open_pools import OpenPools
@@ -272,10 +272,20 @@ class FilesystemRegistry:
                 store_options=dict(options), status=pb.FILESYSTEM_STATUS_READY, created_ms=context.now_ms(),
                 store_table=found.store_table,
             )  # fmt: skip
-            record = key_records.merge(record, found.key_record)
+            record = self._with_earlier_losses(key_records.merge(record, found.key_record))
             if not trial:
                 await context.state.commit(record, delete=[found])
             return record
+
+    def _with_earlier_losses(self, record: FilesystemRecord) -> FilesystemRecord:
+        """Return an adopted file system with the marks that a rescue could not make while it had no record."""
+        context = self._context
+        if not context.tables.lost:
+            return record
+        copysets = filter(None, map(context.tables.copysets.get, record.partitions))
+        is_rescued = any(each.rescue or each.epoch > EPOCH_JUMP for each in copysets)
+        rescued_ms = max(1, context.now_ms()) if is_rescued else 0
+        return replace(record, history=context.rng.getrandbits(63), rescued_ms=rescued_ms)
 
     async def reserve_partitions(self, filesystem_id: int, count: int) -> FilesystemRecord:
         """Choose the copysets for further partitions, up to a total of `count`. Clients do not use them yet.

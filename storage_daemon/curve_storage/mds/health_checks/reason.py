@@ -75,7 +75,9 @@ def join_truncated(items: list[str]) -> str:
 
 def name_volume(context: MdsContext, entry: EntryRecord) -> str:
     """Name a volume by its PVC, or by its path if it has none."""
-    return f"PVC {claim}" if (claim := entry.labels.get(CLAIM_LABEL)) else context.tables.path(entry)
+    claim = entry.labels.get(CLAIM_LABEL)
+    name = f"PVC {claim}" if claim else entry.original_path or context.tables.path(entry)
+    return f"the deleted {name}" if entry.is_deleted else name
 
 
 def list_volumes(context: MdsContext, volumes: Iterable[EntryRecord]) -> str:

@@ -174,6 +174,9 @@ class VolumeRescue:
             async with context.locks.hold(volume):
                 entry = context.tables.entries.get(volume)
                 if entry is not None and not entry.needs_repair:
+                    # The retention time in the trash begins again, because it may have ended during the wait.
+                    if entry.is_deleted and entry.status != DELETING:
+                        entry = replace(entry, deleted_ms=context.now_ms())
                     await context.state.commit(replace(entry, rescued_ms=0))
                     paths.append(entry.original_path or context.tables.path(entry))
         return paths

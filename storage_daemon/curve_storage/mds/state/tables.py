@@ -567,6 +567,10 @@ class Tables:
         """Return the number of a volume's snapshots that are not hidden."""
         return sum(not each.hidden for each in self.snapshots.get(volume, {}).values())
 
+    def has_usable_data(self, entry: EntryRecord) -> bool:
+        """Return whether a volume is in use, can be recovered from the trash, or has left snapshots that users see."""
+        return entry.status != DELETING or self.count_snapshots(entry.id) > 0
+
     def snapshot_name(self, snapshot: SnapshotRecord) -> str:
         entry = self.entries[snapshot.volume]
         return f"{entry.original_path or self.path(entry)}@{snapshot.name}"

@@ -17,7 +17,7 @@ that a higher charge fits, and holds that space until the change has been commit
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import AbstractContextManager
 
 import msgspec
@@ -498,10 +498,10 @@ class Namespace:
         # A full pool makes room by purging volumes in the trash. `recovered` exempts this one.
         return self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id)
 
-    async def purge(self, older_than_ms: int) -> int:
-        """Mark for removal the volumes deleted at least `older_than_ms` ago, and return their number."""
+    async def purge(self, older_than_ms: int, *, keep: Container[int] = ()) -> int:
+        """Mark for removal the volumes deleted at least `older_than_ms` ago, except `keep`. Return their number."""
         limit = self._context.now_ms() - older_than_ms
-        old = [entry for entry in self._context.tables.trashed() if entry.deleted_ms <= limit]
+        old = [entry for entry in self._context.tables.trashed() if entry.deleted_ms <= limit and entry.id not in keep]
         return sum([await self.purge_volume(entry) for entry in old if entry.status != DELETING])
 
     async def purge_volume(self, entry: EntryRecord) -> bool:

@@ -44,7 +44,9 @@ class TrashPurger:
         """Purge the volumes whose retention time is over, and those that were chosen for an early purge."""
         # A clock that is far ahead would purge the whole trash, so the time must agree with that of the chunkservers.
         if self._context.is_time_trusted() and not self._context.clock.disputed:
-            await self._namespace.purge(int(self._context.config.trash_retention * 1000))
+            # A rescue may have lost a volume's recovery from the trash, so it stays until the rescue is accepted.
+            rescued = self._context.tables.rescued_volumes
+            await self._namespace.purge(int(self._context.config.trash_retention * 1000), keep=rescued)
         await self._finish_early_purges()
 
     async def relieve_full_disks(self, blocked_removals: Collection[int]) -> None:
