@@ -1503,6 +1503,9 @@ spec:
               lastBackup:
                 description: Time of the last successful metadata backup
                 type: string
+              rescueTime:
+                description: Time of a rescue that has not been accepted. Schedules keep all older snapshots
+                type: string
               mdsLeader:
                 type: string
               version:

@@ -179,4 +179,5 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply) -> MdsView:
         versions=tuple(status.versions),
         lost=any(reason.code == "metadata_lost" for reason in status.reasons),
         level=status.feature_level.level,
+        rescued=any(reason.code == "data_rescued" for reason in status.reasons),
     )

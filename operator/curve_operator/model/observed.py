@@ -120,6 +120,7 @@ class MdsView:
         retired: The IDs of retired daemons, which `chunkservers` omits.
         lost: Whether etcd is empty although disks with data are trying to register.
         store_volumes: The paths of the object servers' volumes.
+        rescued: Whether a rescue may have lost writes, and has not been accepted.
     """
 
     error: str = ""
@@ -140,6 +141,7 @@ class MdsView:
     retired: frozenset[int] = frozenset()
     lost: bool = False
     store_volumes: tuple[str, ...] = ()
+    rescued: bool = False
 
     def pool(self, name: str) -> PoolView | None:
         return next((item for item in self.pools if item.name == name), None)

@@ -115,6 +115,18 @@ async def test_young_backup_stays_whatever_the_schedule_says(classes: dict[str, 
     assert [change for change, _ in changes] == [("PATCH", "status")]
 
 
+@pytest.mark.parametrize(("rescue_time", "is_kept"), [("2026-12-02T00:00:00Z", True), ("2026-11-30T00:00:00Z", False)])
+async def test_backup_from_before_a_rescue_stays_until_that_is_accepted(
+    classes: dict[str, Any], rescue_time: str, is_kept: bool
+) -> None:
+    replies = {
+        **classes,
+        "curveclusters": {"items": [{"metadata": {"name": "curve"}, "status": {"rescueTime": rescue_time}}]},
+        "volumesnapshots": {"items": [backup(1, "curve-backup"), backup(2, "curve-backup", "2027-01-02T00:00:00Z")]},
+    }
+    assert (DELETE not in dict(await reconciled("curve-backup", 2, replies))) == is_kept
+
+
 async def test_history_of_a_deleted_claim_is_marked(classes: dict[str, Any]) -> None:
     replies = {"volumesnapshots": {"items": [backup(2, "curve-backup")]}, "persistentvolumes": {"items": []}}
     changes = dict(await reconciled("curve-backup", 2, classes | replies))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 from curve_kube.objects.custom import CurveCluster
@@ -70,6 +71,19 @@ def test_health_follows_mds_report_and_is_unavailable_without_mds(world: Any) ->
     assert "connection refused" in world.status().message
     assert world.status().pool_usage == "default: 1 TiB of 3 TiB", "what was known stays"
     assert world.status().pool_created
+
+
+def test_time_of_a_rescue_is_kept_until_the_mds_reports_its_acceptance(world: Any) -> None:
+    world.settle()
+    world.register(pool=True)
+    accepted = world.mds
+    times = []
+    for mds in (accepted, replace(accepted, rescued=True), NO_MDS, replace(accepted, rescued=True), accepted):
+        world.mds = mds
+        world.now += timedelta(minutes=1)
+        world.step()
+        times.append(world.status().rescue_time)
+    assert times[1] and times == ["", times[1], times[1], times[1], ""]
 
 
 def test_missing_etcd_or_mds_member_degrades_cluster(world: Any) -> None:

@@ -120,6 +120,7 @@ def build_status(
         meta_pool_created=meta_pool_created,
         feature_level=mds.level or before.feature_level,
         last_backup=last_success(settings, observed),
+        rescue_time=_rescue_time(observed, now),
         mds_leader=mds.leader,
         version=", ".join(mds.versions) or before.version,
         versions=list(mds.versions),
@@ -144,6 +145,13 @@ def _etcd_members_to_report(context: PlanContext) -> MemberList:
     if settings.problems or settings.paused or context.observed.deleting:
         return load_or_rebuild(settings, context.observed)
     return context.membership
+
+
+def _rescue_time(observed: ObservedCluster, now: datetime) -> str:
+    """Return when the rescue that awaits its acceptance was first seen, or "" if there is none."""
+    if not observed.mds.known:
+        return observed.status.rescue_time
+    return (observed.status.rescue_time or now.strftime("%Y-%m-%dT%H:%M:%SZ")) if observed.mds.rescued else ""
 
 
 def _etcd_outage(context: PlanContext, membership: MemberList) -> EtcdOutage | None:

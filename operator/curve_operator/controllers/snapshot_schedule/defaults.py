@@ -60,10 +60,14 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Clusters:
-    """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class."""
+    """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class.
+
+    `rescue_time` is the latest `status.rescueTime` of any cluster.
+    """
 
     by_driver: dict[str, Cluster] = field(default_factory=dict)
     backup_drivers: dict[str, list[str]] = field(default_factory=dict)
+    rescue_time: str = ""
 
 
 @dataclass(frozen=True)
@@ -82,10 +86,10 @@ class Defaults:
 async def read_clusters(kube: KubeClient) -> Clusters:
     """Return the clusters that a backup class names in its annotation."""
     # The lists are strict, because the default schedules of a cluster that is missing from the result are deleted.
-    listed = kube.list(CurveCluster, strict=True, missing_ok=True)
-    targets = {f"{each.namespace}/{each.name}": each.spec.get("backup") async for each in listed}
+    listed = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
+    targets = {f"{each.namespace}/{each.name}": each.spec.get("backup") for each in listed}
     classes = {each.name: each async for each in kube.list(VolumeSnapshotClass, strict=True, missing_ok=True)}
-    result = Clusters()
+    result = Clusters(rescue_time=max((each.status.get("rescueTime", "") for each in listed), default=""))
     for name, item in sorted(classes.items()):
         if item.parameters.get("type") != "backup":
             continue

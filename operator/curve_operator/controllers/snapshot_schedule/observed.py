@@ -50,6 +50,8 @@ class Observed:
 
     `bound` names the PersistentVolumes whose snapshots do not count as those of a deleted PVC. For a default schedule,
     these are the ones that it covers, and otherwise all that have a PVC.
+
+    `rescue_time` is the time of a rescue that has not been accepted, or "".
     """
 
     classes: Mapping[str, SnapshotClass]
@@ -57,3 +59,8 @@ class Observed:
     snapshots: Sequence[ScheduledSnapshot]
     bound: Collection[str]
     is_default: bool = False
+    rescue_time: str = ""
+
+    def predates_rescue(self, snapshot: ScheduledSnapshot) -> bool:
+        """Return whether a snapshot must not expire, because it may be the last copy of what a rescue has lost."""
+        return snapshot.ready and bool(self.rescue_time) and snapshot.created <= self.rescue_time

@@ -81,9 +81,13 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
 
     status, create = _plan_run(resource, status, observed, newest, due=due, ages=ages)
-    local = (each for each in newest if observed.classes[each.class_name].local)
+    frozen = {each.volume for each in observed.snapshots if observed.predates_rescue(each)}
+    local = (each for each in newest if observed.classes[each.class_name].local and each.volume not in frozen)
     made_room = {each.name: room for each in local if (room := retention.make_room(histories[each.volume], ages))}
-    delete, note = _apply_minimum_age(_find_expired(spec, observed, histories, made_room, ages), observed, ages)
+    expired = _find_expired(spec, observed, histories, made_room, ages)
+    delete, note = _apply_minimum_age([each for each in expired if not observed.predates_rescue(each)], observed, ages)
+    if any(map(observed.predates_rescue, expired)):
+        note = "VolumeSnapshots from before a rescue are kept until `kubectl curve rescue --accept` is run"
     problems = [
         *_find_blocking_snapshots(histories, observed, newest),
         *_find_problems(spec, observed, newest, status.last_schedule_time),

@@ -22,6 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -94,6 +95,8 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     volumes = await list_bound_volumes(kube) if schedules or (clusters and clusters.by_driver) else {}
     wanted = await _find_defaults(kube, clusters, schedules, volumes, now) if clusters else None
     failing = await _create_defaults(kube, wanted, schedules) if wanted else 0
+    # A cluster that cannot be read may have been rescued.
+    rescue_time = clusters.rescue_time if clusters else retention.timestamp(now)
     default_snapshots = 0
     spent: dict[str, float] = defaultdict(float)
     for schedule in random.sample(schedules, len(schedules)):
@@ -106,11 +109,11 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
             continue
         try:
             if wanted and schedule.is_default:
-                status = await _reconcile_default(kube, schedule, wanted, volumes, now)
+                status = await _reconcile_default(kube, schedule, wanted, volumes, now, rescue_time)
                 if status.last_schedule_time != resource.status.get("lastScheduleTime"):
                     default_snapshots += status.claims
             else:
-                status = await _reconcile(kube, schedule, volumes, now)
+                status = await _reconcile(kube, schedule, volumes, now, rescue_time)
                 await _publish(kube, resource, status, now)
             failing += status.phase == "Failing"
         # A resource in any namespace must not be able to stop the operator.
@@ -165,6 +168,7 @@ async def _reconcile_default(
     wanted: defaults.Defaults,
     volumes: Mapping[str, BoundVolume],
     now: datetime,
+    rescue_time: str,
 ) -> ScheduleStatus:
     """Reconcile a default schedule and return its status, or delete it if it is no longer needed."""
     namespace, name = schedule.resource.namespace, schedule.resource.name
@@ -175,7 +179,7 @@ async def _reconcile_default(
         if plan.is_idle(schedule.resource, len(covered), now):
             status = read_status(ScheduleStatus, schedule.resource.status)
         else:
-            status = await _reconcile(kube, schedule, {each: volumes[each] for each in covered}, now)
+            status = await _reconcile(kube, schedule, {each: volumes[each] for each in covered}, now, rescue_time)
             await _publish(kube, schedule.resource, status, now)
         # Without PVCs, it still has to expire their VolumeSnapshots.
         if covered or status.deleted_claims or status.phase != "Active":
@@ -186,7 +190,7 @@ async def _reconcile_default(
 
 
 async def _reconcile(
-    kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime
+    kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime, rescue_time: str = ""
 ) -> ScheduleStatus:
     """Create and expire the VolumeSnapshots of one schedule, and return its new status.
 
@@ -204,7 +208,7 @@ async def _reconcile(
             )
         spec = ScheduleSpec.model_validate(resource.spec)
         classes = await get_classes(kube, spec.volume_snapshot_class_name)
-        observed = await _observe(kube, schedule, spec, classes.found, volumes)
+        observed = replace(await _observe(kube, schedule, spec, classes.found, volumes), rescue_time=rescue_time)
         planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
     except CurveError as error:
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
