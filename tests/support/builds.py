@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "0202d8e7338d29f038e3fc0db297bde8ee0c9add"
+PREVIOUS_COMMIT = "3140e0b8b8c9a3b1ed6ff6e098ceecb2e293fd5f"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]

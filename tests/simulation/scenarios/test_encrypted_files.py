@@ -151,7 +151,7 @@ async def test_file_system_is_not_adopted_without_its_key(admin: FilesAdministra
         assert await admin.restore_metadata(backup) == {"filesystem_found"}
     with pytest.raises(FailedPrecondition, match="has not found its key"):
         await lifecycle.adopt(admin.connection, request)
-    assert "may need any key" in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).doubt
+    assert "whose key is unknown" in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).doubt
 
     await admin.restore_metadata(backup)
     await lifecycle.adopt(admin.connection, request)

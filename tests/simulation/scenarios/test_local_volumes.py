@@ -450,12 +450,13 @@ def test_volume_without_data_on_the_lost_disk_is_kept_when_that_disk_is_declared
         second = admin.add_local_disk()
         await admin.until("the pool has grown", lambda: admin.tables.pool_named(POOL).copysets == 8)
         await asyncio.sleep(5)
+        second_id = second.host.member_id
         admin.world.kill(second.process, power=True)
         await admin.expect_local_fault("has sent no heartbeat")
         await admin.create("/spared", "ebcd", POOL)
         assert not any("/spared" in each.message for each in admin.reasons())
         backup = await service.back_up("/spared")
-        await declare_lost(admin, [admin.disk_id + 1])
+        await declare_lost(admin, [second_id])
         await service.finish((await service.manager.restore(backup, TargetVolume(path="/back", pool=POOL))).id)
         await admin.expect({"/back": "ebcd", "/spared": "ebcd"})
         await admin.delete("/local")
@@ -471,10 +472,11 @@ def test_data_is_rescued_if_the_target_of_a_move_is_lost_in_joint_consensus() ->
         target = admin.add_local_disk()
         while not any(each.membership.outgoing for each in admin.machine.host.statuses()):
             await asyncio.sleep(0.0005)
+        target_id = target.host.member_id
         admin.world.kill(target.process, power=True)
         await asyncio.sleep(10)
-        assert any(f"curve rescue {admin.disk_id + 1}" in each.message for each in admin.reasons()), admin.reasons()
-        await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=[str(admin.disk_id + 1)]))
+        assert any(f"curve rescue {target_id}" in each.message for each in admin.reasons()), admin.reasons()
+        await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=[str(target_id)]))
         await asyncio.sleep(10)
         await admin.expect({"/local": "abcd"})
 
