@@ -13,6 +13,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 SUITE = "trixie"
@@ -61,7 +62,7 @@ def _unpack(target: Path, host: str) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="python-work-", dir=target.parent) as name:
         root = Path(name) / "root"
-        for package in _download(Path(name), host):
+        for package in download(Path(name), host, PACKAGES):
             _run("dpkg-deb", "--extract", package, root)
         _relocate(root, target)
         try:
@@ -72,8 +73,11 @@ def _unpack(target: Path, host: str) -> None:
                 raise UnpackError(f"cannot replace {target}: {error.strerror}") from error
 
 
-def _download(directory: Path, host: str) -> list[Path]:
-    """Download `PACKAGES` and their dependencies, without reading or changing the machine's package database."""
+def download(directory: Path, host: str, packages: Sequence[str], architecture: str = "") -> list[Path]:
+    """Download packages of `SUITE` and their dependencies, without reading or changing the machine's package database.
+
+    `architecture` is Debian's name for one, and defaults to that of the machine. Raises UnpackError.
+    """
     targets = _run("apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI) $(RELEASE) $(COMPONENT)")
     (directory / "sources.list").write_text(sources_for_suite(targets, host))
     (directory / "status").touch()
@@ -90,10 +94,12 @@ def _download(directory: Path, host: str) -> list[Path]:
         "Acquire::Languages": "none",
         "Acquire::Retries": "3",
     }
+    if architecture:
+        settings.update({"APT::Architecture": architecture, "APT::Architectures": architecture})
     apt_get = ["apt-get", "-qq", *(f"-o{name}={value}" for name, value in settings.items())]
     # A third party's source may lack the suite. If Debian's own source has failed, the next command reports it.
     subprocess.run([*apt_get, "update"], capture_output=True)
-    _run(*apt_get, "install", "--download-only", "--no-install-recommends", *PACKAGES)
+    _run(*apt_get, "install", "--download-only", "--no-install-recommends", *packages)
     return sorted(directory.glob("archives/*.deb"))
 
 

@@ -1,1 +1,1 @@
-"""Checks that run in a virtual machine with Debian's own kernel. `run.sh` starts that machine."""
+"""Checks that run in virtual machines with Debian's own kernels, for amd64 and arm64. `run.sh` starts them."""

@@ -66,7 +66,13 @@ FOR_LONG_TESTS = {
     "fonts-inter-variable": "the font of its screenshots",
     "curl": "calls its API in a script of the documentation",
 }
+_FOR_GUESTS = {
+    "e2fsprogs": "formats the guest's disk",
+    "kmod": "finds the kernel modules that the guest needs",
+    "cpio": "packs its initial RAM disk",
+}
 FOR_VIRTUAL_MACHINE = {
+    **_FOR_GUESTS,
     "qemu-system-x86": "runs Debian's kernel",
     "systemd": "starts udev in the guest",
 }
