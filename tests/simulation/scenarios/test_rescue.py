@@ -17,7 +17,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.consensus.api import GroupStatus, Role
-from curve_storage.errors import FailedPrecondition, Fenced, NotFound
+from curve_storage.errors import FailedPrecondition, Fenced, NotFound, PoolFull
 from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
@@ -27,6 +27,8 @@ from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.mds.state.records import EPOCH_JUMP
+from curve_storage.mds.view import trash
+from curve_storage.mds.volumes.purging import SEGMENT_LIMIT_INTERVAL
 from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
@@ -731,6 +733,63 @@ def test_volume_that_is_back_in_the_trash_after_a_rescue_is_reported_and_kept() 
         await asyncio.sleep(2)
         await site.call(site.mds.namespace.RecoverVolume, pb.RecoverVolumeRequest(volume=pb.VolumeRef(id=volume)))
         await site.expect({"/v": "abcd"})
+
+    run(scenario)
+
+
+async def put_into_trash(site: Rescuer) -> pb.VolumeRef:
+    """Create /v and delete it, with a retention time that outlasts the test."""
+    context = site.world.term().context
+    context.config = context.config.model_copy(update={"trash_retention": 3600})
+    await site.create("/v", "abcd")
+    (volume,) = (pb.VolumeRef(id=each) for each in site.tables.homes)
+    await site.call(site.mds.namespace.DeleteVolume, pb.DeleteVolumeRequest(volume=volume))
+    return volume
+
+
+async def until_trash_is_measured(site: Rescuer) -> None:
+    await site.until("the trash is measured", lambda: not site.world.term().space.ledger.totals("default").estimates)
+
+
+@slow
+@pytest.mark.parametrize("lost", [1, 2])
+def test_trash_is_not_purged_because_lost_disks_leave_the_pool_without_capacity(
+    monkeypatch: pytest.MonkeyPatch, lost: int
+) -> None:
+    async def scenario(site: Rescuer) -> None:
+        volume = await put_into_trash(site)
+        await until_trash_is_measured(site)
+        await site.lose(*site.disks[:lost])
+        await site.rescue(*site.disks[:lost])
+        await asyncio.sleep(10)
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await until_trash_is_measured(site)
+        await asyncio.sleep(SEGMENT_LIMIT_INTERVAL + 1)
+        site.replace(*site.disks[:lost])
+        await site.until("the replicas are rebuilt", lambda: not site.reasons())
+        await site.call(site.mds.namespace.RecoverVolume, pb.RecoverVolumeRequest(volume=volume))
+        await site.expect({"/v": "abcd"})
+
+    monkeypatch.setattr(trash, "_MIN_SEGMENTS_BYTES", 0)
+    run(scenario)
+
+
+@slow
+def test_rescued_volume_in_the_trash_gives_up_its_space_only_after_the_acceptance() -> None:
+    async def scenario(site: Rescuer) -> None:
+        volume = await put_into_trash(site)
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        await site.until("the replicas are rebuilt", lambda: site.reasons().keys() == {"data_rescued"})
+        term = site.world.term()
+        await until_trash_is_measured(site)
+        factor = (2 * GiB + BLOCK_SIZE) / term.space.installed_capacity("default")
+        term.context.config = term.context.config.model_copy(update={"over_provisioning": factor})
+        with pytest.raises(PoolFull, match="curve volume purge"):
+            await site.create("/new", "....")
+        await site.accept("the deleted /v")
+        await until_trash_is_measured(site)
+        await site.create("/new", "....")
+        await site.until("it is purged", lambda: volume.id not in site.tables.entries)
 
     run(scenario)
 

@@ -348,7 +348,7 @@ async def test_own_trash_gives_way_first_and_then_what_exceeds_the_share_of_othe
     assert await pool.trash() == ["b-newest", "b-older", "b-oldest", "c-small"]
     await pool.term.namespace.extend("/a-1", 0, 60 * GiB)
     assert await pool.trash() == ["b-newest", "b-older", "c-small"]
-    with pytest.raises(PoolFull, match="trash of other tenants takes 6 GiB"):
+    with pytest.raises(PoolFull, match=r"trash of other tenants, .* takes 6 GiB"):
         await pool.create("a-2", 35)
     assert await pool.trash() == ["b-newest", "b-older", "c-small"]
     await pool.create("a-2", 34)

@@ -120,6 +120,6 @@ class SnapshotLimits:
             if all(account is not None and account.need is not Need.IN_USE for account in accounts):
                 # A clone's data is freed only if its own deleted clones are purged with it.
                 together = {each for clone in clones for each in ledger.purged_with(clone.id)}
-                if ledger.tenants_of(together) == {tenant}:
+                if ledger.tenants_of(together) == {tenant} and not ledger.awaits_acceptance(together):
                     chosen |= together
         self._space.purge_early(sorted(chosen))

@@ -156,7 +156,10 @@ def check_provisioning(
     todo = "Add chunkservers, delete volumes or snapshots, or raise over_provisioning of the MDS"
     # Mention the trash only if emptying it would be enough.
     if provisioned - protected + requested <= capacity * over_provisioning:
-        todo += f". The trash of other tenants takes {format_size(protected)}; to empty it: curve volume purge"
+        todo += (
+            f". The trash of other tenants, or from an unaccepted rescue, takes {format_size(protected)}; "
+            "to empty it: curve volume purge"
+        )
     raise PoolFull(
         f"cannot provision {format_size(requested)}: pool {pool} has a usable capacity of "
         f"{format_size(capacity)}, of which {format_size(provisioned)} is provisioned to volumes and "

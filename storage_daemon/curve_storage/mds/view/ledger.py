@@ -86,6 +86,13 @@ class SpaceLedger:
         """Return whether a volume has been purged, or has been chosen for purging."""
         return entry.status == DELETING or (entry.is_deleted and entry.id in self._early_purges)
 
+    def awaits_acceptance(self, volumes: Iterable[int]) -> bool:
+        """Return whether a rescue that has not been accepted affects any of these volumes.
+
+        They must not be purged automatically, because the rescue may have lost their recovery from the trash.
+        """
+        return not self._tables.rescued_volumes.isdisjoint(volumes)
+
     def usage(self, volume: int) -> VolumeUsage | None:
         """Return the last measurement of a volume, or None if there has been none in this leadership term."""
         return self._measurements.last(volume)

@@ -88,10 +88,12 @@ def choose_to_purge(
 
 
 def _list_reclaimable(ledger: SpaceLedger, pool: str) -> list[_Reclaimable]:
-    """Return the data in a pool that only the trash needs, with the most recently deleted first."""
+    """Return the data in a pool that only the trash needs and that may be purged, the most recently deleted first."""
     items = []
     for volume, account in ledger.reclaimable_accounts(pool).items():
         to_purge = ledger.purged_with(volume)
+        if ledger.awaits_acceptance(to_purge):
+            continue
         tenants = ledger.tenants_of(to_purge)
         items.append(_Reclaimable(volume, account.reclaimable, account.deleted_ms, to_purge, tenants))
     return sorted(items, key=lambda item: (item.deleted_ms, item.stored_by), reverse=True)
@@ -133,7 +135,7 @@ def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, pro
     sizes: Counter[str] = Counter()
     volumes: dict[str, list[_TrashedVolume]] = {}
     for entry in tables.trashed():
-        if entry.pool != pool or ledger.is_purged(entry):
+        if entry.pool != pool or ledger.is_purged(entry) or ledger.awaits_acceptance([entry.id]):
             continue
         size = tables.allocated(entry.id)
         account = ledger.account(entry.id) if size else None

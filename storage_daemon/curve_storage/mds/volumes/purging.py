@@ -83,6 +83,9 @@ class TrashPurger:
         context = self._context
         for pool in self._pools.block_pools():
             provisionable = int(self._space.installed_capacity(pool.name) * context.config.over_provisioning)
+            # A pool has no capacity while lost disks leave too few for its replicas. That must not shrink the trash.
+            if not provisionable:
+                continue
             self._space.purge_early(
                 trash.choose_to_limit_segments(self._space.ledger, context.tables, pool.name, provisionable)
             )
