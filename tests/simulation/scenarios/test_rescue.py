@@ -12,8 +12,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from curve_storage.block.client.volume import BlockVolume
+from curve_storage.cli.commands import filesystem_partitions
+from curve_storage.cli.main import app
 from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.consensus.api import GroupStatus, Role
@@ -25,6 +28,7 @@ from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
+from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.view import trash
@@ -524,6 +528,55 @@ def test_partition_that_was_missed_can_be_created_again_without_reusing_inode_nu
         Disk(site.process)  # The check needs a temporary directory.
         assert not (await fsck.run(site.connection, FILESYSTEM)).problems
 
+    run(scenario, files=True)
+
+
+@slow
+def test_partition_that_is_recreated_twice_does_not_reuse_inode_numbers() -> None:
+    async def scenario(site: Rescuer) -> None:
+        inos = []
+
+        async def create(name: str) -> None:
+            await quotas.create(site.connection, FILESYSTEM, name, max_bytes=0, partition=1)
+            async with lifecycle.admin_access(site.connection, FILESYSTEM) as (_, metadata):
+                inos.append((await quotas.get(metadata, FILESYSTEM, name)).ino)
+
+        async def recreate_and_use() -> None:
+            await partitions.grow(site.connection, FILESYSTEM, 2, recreate=True)
+            await create(f"directory-{len(inos)}")
+
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        for _ in range(2):
+            await site.rescue_after(recreate_and_use)
+            await site.until("the replicas are rebuilt", lambda: site.reasons().keys() <= {"data_rescued", "no_pool"})
+        await recreate_and_use()
+        assert len(set(inos)) == 3, "an inode number was issued twice"
+
+    run(scenario, files=True)
+
+
+@slow
+def test_command_recreates_a_partition_to_which_the_root_still_refers(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+        await quotas.create(cluster, FILESYSTEM, "kept", max_bytes=0)
+        await site.rescue_after(partial(partitions.grow, cluster, FILESYSTEM, 2))
+        # These stand for the names of a root whose survivor has missed nothing.
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            for name in (b"deleted", b"again", b"left"):
+                await metadata.execute(ROOT_INO, AddReferral(name, 1, 1))
+        (command,) = commands
+        assert [each["directories"] for each in await command(cluster)] == [["kept"], []]
+        await quotas.delete(cluster, FILESYSTEM, "deleted")
+        await quotas.create(cluster, FILESYSTEM, "again", max_bytes=0, partition=1)
+        assert [each["directories"] for each in await command(cluster)] == [["kept"], ["again"]]
+        Disk(site.process)  # The check needs a temporary directory.
+        assert not (await fsck.run(cluster, FILESYSTEM)).problems
+
+    commands: list[Any] = []
+    monkeypatch.setattr(filesystem_partitions, "run_on_cluster", lambda _, work: commands.append(work) or [])
+    assert not CliRunner().invoke(app, ["fs", "partitions", FILESYSTEM, "--recreate"]).exit_code
     run(scenario, files=True)
 
 

@@ -27,7 +27,8 @@ from curve_storage.untrusted import shell_word
 
 PROBE_TIMEOUT: Final = 2.0
 """Seconds after which a partition that has not answered is left out of a decision."""
-_INOS_OF_LOST_PARTITION: Final = (1 << 32) - 1
+_MIN_SKIPPED_INOS: Final = 1 << 32
+_SKIPPED_INOS_RANGE: Final = 1 << (INO_BITS - 1)
 
 
 async def grow(cluster: Cluster, name: str, count: int, *, recreate: bool = False) -> None:
@@ -70,7 +71,8 @@ async def _format(metadata: MetadataClient, filesystem: pb.Filesystem, partition
     now = int(metadata.clock.wall() * 1e9)
     settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
     # `history` is 0 until disks are lost, which may have had a partition with this number that has left no trace.
-    skipped = _INOS_OF_LOST_PARTITION if filesystem.history else 0
+    # That one may have skipped numbers too, so the amount follows `history`, which each rescue chooses at random.
+    skipped = _MIN_SKIPPED_INOS + filesystem.history % _SKIPPED_INOS_RANGE if filesystem.history else 0
     await metadata.execute(partition_ino, FormatPartition(now, *settings, filesystem.encrypted, skipped))
 
 

@@ -49,7 +49,7 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
     max_bytes: Number = 0
     max_files: Number = 0
     encrypted: bool = False
-    skipped_inos: Uint32 = 0
+    skipped_inos: Number = 0
 
     traits = administrator_traits(when_full=WhenFull.WAIT)
 
