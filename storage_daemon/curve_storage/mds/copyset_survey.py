@@ -40,7 +40,7 @@ class CopysetSurvey:
         local: The copysets of each local pool that cannot serve I/O for any reason, by pool ID.
         creating_local: Those of `local` that have not started yet.
         lost: Those that are available, and have a corrupt or missing replica.
-        too_few_members: The other available ones that have fewer members than their pool requires.
+        too_few_members: The other available ones that have too few members, not counting disks declared lost.
         stuck: Those with a replica that no chunkserver can rebuild.
         crowded: Those with two replicas in one zone.
         behind: The lagging replicas of each online chunkserver, except lost and halted ones.
@@ -140,7 +140,8 @@ class CopysetSurveyor:
                 survey.creating += 1
         elif group.lost:
             survey.lost.append(group.key)
-        elif len(group.members) < group.replicas:
+        # A disk that was declared lost has no health reason of its own, and stays a member until it is replaced.
+        elif len(set(group.members) - context.tables.lost) < group.replicas:
             survey.too_few_members.append(group.key)
 
 

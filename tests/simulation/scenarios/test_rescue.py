@@ -848,6 +848,19 @@ def test_rescued_volume_in_the_trash_gives_up_its_space_only_after_the_acceptanc
 
 
 @slow
+def test_cluster_is_degraded_until_the_replicas_of_a_lost_disk_are_rebuilt() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await site.lose(site.disks[0])
+        await site.rescue(site.disks[0])
+        site.replace(site.disks[0])
+        await site.until("the cluster is healthy", lambda: not site.reasons())
+        assert all(site.tables.lost.isdisjoint(each.members) for each in site.tables.copysets.values())
+
+    run(scenario)
+
+
+@slow
 def test_survivor_that_has_missed_clones_and_a_rollback_keeps_their_data() -> None:
     async def scenario(site: Rescuer) -> None:
         await site.create("/v", "abcd")
