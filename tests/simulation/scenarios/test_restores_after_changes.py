@@ -141,3 +141,26 @@ def test_clone_keeps_its_source_if_only_a_lost_copyset_has_recorded_the_snapshot
             await admin.expect({"/clone": "caa."})
 
     run(scenario, copysets=4)
+
+
+def test_restore_removes_only_the_deleted_pool_if_a_later_one_has_its_name_and_its_paths() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await add_pool(admin, disks=3, replicas=3)
+        await admin.snapshot("/other@s")
+        await admin.rollback("/other@s")
+        await admin.clone("/other@s", "/copy")
+        await admin.settle()
+        backup = admin.back_up_metadata()
+        await admin.delete_everything()
+        await admin.call(admin.mds.topology.DeletePool, pb.DeletePoolRequest(name="other"))
+        await admin.call(admin.mds.topology.CreatePool, pb.CreatePoolRequest(name="other", copysets=1))
+        await admin.until("all replicas exist", lambda: not admin.tables.unestablished)
+        await admin.create("/other", "b...", pool="other")
+        await admin.create("/blank", "....", pool="other")
+        await restore_twice(admin, backup)
+        await admin.expect({"/other": "b...", "/blank": "...."})
+        assert len(admin.tables.homes) == len(admin.tables.pools) == 2
+        await admin.until_reasons()
+        await admin.delete_everything()
+
+    run(scenario)
