@@ -65,11 +65,12 @@ class PoolSpace:
         lost: list[capacity.Disk] = []
         for member in self._context.members_of_pool(pool):
             record = self._context.tables.chunkservers.get(member)
-            # A retired chunkserver has been taken out of the cluster, although its record remains.
-            if record is None or record.admin == RETIRED:
+            # A retired chunkserver has been taken out of the cluster, although its record remains. One that was
+            # declared lost counts as offline until its replicas are rebuilt, so that the declaration changes nothing.
+            if record is None or (record.admin == RETIRED and not record.lost):
                 continue
-            is_lost = not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE
-            disks = lost if is_lost else present
+            is_offline = record.lost or self._context.monitor.online(member, now) is OnlineState.OFFLINE
+            disks = lost if is_offline and not with_offline else present
             disks.append(capacity.Disk(record.zone, record.machine, self._context.process_usage(member)[0]))
         # Lost disks count only if the pool cannot be placed without them while a majority still serves. Otherwise three
         # nodes with one down would have no capacity at all.

@@ -828,6 +828,23 @@ def test_trash_is_not_purged_because_lost_disks_leave_the_pool_without_capacity(
 
 
 @slow
+def test_declaring_one_disk_of_three_lost_leaves_room_for_new_and_recovered_volumes() -> None:
+    async def scenario(site: Rescuer) -> None:
+        volume = await put_into_trash(site)
+        await until_trash_is_measured(site)
+        capacity = site.world.term().space.installed_capacity("default")
+        await site.lose(site.disks[0])
+        await site.rescue(site.disks[0])
+        await asyncio.sleep(10)
+        assert site.world.term().space.installed_capacity("default") == capacity
+        await site.call(site.mds.namespace.RecoverVolume, pb.RecoverVolumeRequest(volume=volume))
+        await site.create("/new", "efgh")
+        await site.expect({"/v": "abcd", "/new": "efgh"})
+
+    run(scenario)
+
+
+@slow
 def test_rescued_volume_in_the_trash_gives_up_its_space_only_after_the_acceptance() -> None:
     async def scenario(site: Rescuer) -> None:
         volume = await put_into_trash(site)

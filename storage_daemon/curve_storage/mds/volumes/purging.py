@@ -54,7 +54,7 @@ class TrashPurger:
 
         `blocked_removals` are the purged volumes whose removal keeps failing, so that it will free nothing soon.
         """
-        for pool in self._pools.block_pools():
+        for pool in self._pools_with_capacity():
             if self._space.ledger.totals(pool.name).reclaimable:
                 self._space.purge_early(self._choose_for_full_disks(pool, blocked_removals))
         await self._finish_early_purges()
@@ -81,15 +81,20 @@ class TrashPurger:
     async def limit_trashed_segments(self) -> None:
         """Purge nearly empty volumes, such as temporary clones, if the metadata of the trash has grown too large."""
         context = self._context
-        for pool in self._pools.block_pools():
+        for pool in self._pools_with_capacity():
             provisionable = int(self._space.installed_capacity(pool.name) * context.config.over_provisioning)
-            # A pool has no capacity while lost disks leave too few for its replicas. That must not shrink the trash.
-            if not provisionable:
-                continue
             self._space.purge_early(
                 trash.choose_to_limit_segments(self._space.ledger, context.tables, pool.name, provisionable)
             )
         await self._finish_early_purges()
+
+    def _pools_with_capacity(self) -> list[PoolRecord]:
+        """Return the pools whose trash may be purged early.
+
+        After a rescue, a pool can have too few disks for its replicas, and thus no capacity. The limits of its trash
+        and the shares of its tenants follow from the capacity, and are unknown until disks are added.
+        """
+        return [pool for pool in self._pools.block_pools() if self._space.installed_capacity(pool.name)]
 
     def _is_about_to_be_full(self, disk: int) -> bool:
         context = self._context
