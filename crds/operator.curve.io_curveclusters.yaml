@@ -357,6 +357,24 @@ spec:
                 type: string
                 description: If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the
                   daemons' data from the nodes
+              earlierData:
+                description: A new cluster whose nodes hold an earlier cluster's data waits for this choice. The
+                  condition EarlierData has the ID. It has no effect once the cluster has started
+                properties:
+                  adopt:
+                    maxLength: 100
+                    pattern: ^[A-Za-z0-9][A-Za-z0-9_-]*$
+                    type: string
+                    description: ID of the earlier cluster that this one continues, with all its volumes and files
+                  erase:
+                    items:
+                      maxLength: 100
+                      pattern: ^[A-Za-z0-9][A-Za-z0-9_-]*$
+                      type: string
+                    maxItems: 1000
+                    type: array
+                    description: IDs of the earlier clusters whose data is erased from the nodes. THAT DATA IS LOST
+                type: object
               backup:
                 description: Target for the backups of volumes and shared files. The metadata is backed up to it
                   automatically

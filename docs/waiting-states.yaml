@@ -147,6 +147,18 @@ states:
     findings: [resource_waiting, pod_not_ready]
     remedy: Correct the spec
     tests: [tests/unit/operator/test_rollout.py::test_never_ready_pod_is_deleted_to_apply_corrected_image]
+  - state: A new cluster does not start on an earlier cluster's data
+    waits_for: The choice to adopt or to erase that data
+    findings: [earlier_data]
+    remedy: Name the earlier cluster's ID in `earlierData.adopt` or `earlierData.erase`
+    tests:
+    - tests/unit/operator/test_earlier_data.py::test_new_cluster_waits_until_the_data_is_adopted
+    - tests/unit/operator/test_earlier_data.py::test_erasing_starts_an_empty_cluster_and_spares_every_later_one
+  - state: A new cluster does not start before its nodes are examined
+    waits_for: A node or disk that may hold an earlier cluster's data
+    findings: [resource_not_serving]
+    remedy: Repair it, or remove it from the spec
+    tests: [tests/unit/operator/test_earlier_data.py::test_node_that_cannot_be_examined_holds_up_the_cluster_until_it_is_repaired]
   - state: A rollout passes over a node
     waits_for: A node that accepts new pods
     findings: [rollout_blocked, node_cordoned, node_tainted]

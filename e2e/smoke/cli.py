@@ -90,7 +90,7 @@ def main() -> None:
         elif action == "install":
             Installation(box, progress, disk).install()
         elif action == "uninstall":
-            Installation(box, progress).uninstall()
+            Installation(box, progress).uninstall(wipe=True)
         else:
             block_volume.run(box, progress)
             shared_volume.run(box, progress)

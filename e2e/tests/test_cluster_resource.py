@@ -149,6 +149,9 @@ def test_recreated_cluster_adopts_data_of_deleted_cluster_with_same_name(box: Ku
     small.await_gone()
     assert (small.disk / ".curve-cluster").exists() and (small.disk / "store").exists()
     small.create()
+    box.wait("the cluster waits for a choice", lambda: identity in small.condition("EarlierData").get("message", ""))
+    assert not small.workloads()
+    small.patch({"spec": {"earlierData": {"adopt": identity}}})
     small.await_healthy()
     assert small.status()["clusterId"] == identity
     assert small.transfer("compare", "/kept") == "same"

@@ -106,6 +106,7 @@ def check_nodes(
     base = probe_pod.base_spec(context.obj, image, pull_secret or ())
     survey = preflight.survey_nodes(context.obj, base, selector, directory, timeout)
     checks = [preflight.check_limit_ranges(context.obj), *preflight.evaluate(survey)]
+    checks += preflight.check_earlier_data(context.obj, survey)
     values = preflight.suggest_values(survey, directory)
     diagnosis.show_result({"checks": checks, "values": values}, lambda _: preflight.render(checks, values), output)
     if any(check.result == "failed" for check in checks):

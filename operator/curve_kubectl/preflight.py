@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 import msgspec
@@ -18,9 +18,11 @@ from rich.text import Text
 
 from curve_kube import selectors
 from curve_kube.objects.core import LimitRange, Node
+from curve_kube.objects.custom import CurveCluster
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
 from curve_operator import inventory, names
+from curve_operator.disk_setup.report import Report
 from curve_operator.model.replacement import is_marked_compromised
 from curve_storage.diagnosis import catalog
 from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
@@ -28,6 +30,7 @@ from curve_storage.errors import CurveError, NotFound, PermissionDenied
 from curve_storage.system.headroom import KEEP_FREE
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.units import format_size
+from curve_storage.untrusted import printable
 
 DATA_DIRECTORY = "/var/lib/curve"
 _MIN_NODES = 3
@@ -48,6 +51,7 @@ class NodeFacts:
     Attributes:
         clock_offset: The seconds by which the node's clock is ahead of this computer's, give or take `clock_error`.
         is_shared: Whether mounts below the kubelet's directory propagate.
+        data: The data of Curve clusters in the data directory.
     """
 
     addresses: list[str]
@@ -63,6 +67,7 @@ class NodeFacts:
     total_bytes: int
     sync_seconds: float = 0.0
     write_error: str = ""
+    data: Report = field(default_factory=Report)
 
 
 @dataclass(frozen=True)
@@ -142,12 +147,48 @@ def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> No
             "clock_offset": clock - (before + after) / 2,
             "clock_error": (after - before) / 2,
         }
-        return msgspec.convert(msgspec.convert(facts, dict) | measured, NodeFacts)
+        facts = msgspec.convert(facts, dict) | measured
+        data = _find_data(kubectl, name, str(facts.pop("real_directory", directory)))
+        return replace(msgspec.convert(facts, NodeFacts), data=data)
     except CurveError as error:
         return error
     # One node's answer must not hide the results of the others.
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         return CurveError(f"the node has sent an invalid answer: {error}", todo="Check the image and the node")
+
+
+def _find_data(kubectl: Kubectl, pod: str, directory: str) -> Report:
+    """Return the data of Curve clusters in a host directory, whose path must contain no symbolic link."""
+    command = ["curve-operator", "survey", "--data-root=/proc/1/root", f"--data-dir={directory}"]
+    try:
+        return msgspec.json.decode(kubectl.execute(probe_pod.container_of(kubectl, pod), command), type=Report)
+    except (CurveError, msgspec.MsgspecError) as error:
+        return Report(errors=[str(error)])
+
+
+def check_earlier_data(kubectl: Kubectl, survey: Survey) -> list[Check]:
+    """Check each node for the data of clusters that no CurveCluster has any more."""
+    try:
+        existing = {each.status.get("clusterId") for each in kubectl.list_optional(CurveCluster, "")}
+    except CurveError:
+        # It is better to name the data of a running cluster than to hide that of an earlier one.
+        existing = set()
+    name = "earlier data"
+    remedy = "A cluster with the same name or disks waits until cluster.spec.earlierData adopts or erases this data"
+    checks = []
+    for node, facts in survey.items():
+        if isinstance(facts, CurveError):
+            continue
+        found = {cluster: paths for cluster, paths in facts.data.found.items() if cluster not in existing}
+        if found:
+            detail = "; ".join(f"cluster {cluster} in {', '.join(paths)}" for cluster, paths in found.items())
+            checks.append(Check(node, name, "warning", printable(detail), remedy))
+        if facts.data.errors:
+            detail = printable(f"unknown: {'; '.join(facts.data.errors)}")
+            checks.append(Check(node, name, "warning", detail, "Check the directory on the node yourself"))
+        elif not found:
+            checks.append(Check(node, name, "passed", "none"))
+    return checks
 
 
 def evaluate(survey: Survey) -> list[Check]:

@@ -58,6 +58,7 @@ def inspect_node(directory: str) -> dict[str, Any]:
     existing = next(path for path in (Path(directory), *Path(directory).parents) if path.exists())
     usage = os.statvfs(existing)
     facts = {
+        "real_directory": os.path.realpath(directory),
         "kernel": os.uname().release,
         "fuse_error": _try_to_open("/dev/fuse"),
         "loop_error": _try_to_open("/dev/loop-control"),

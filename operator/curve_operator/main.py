@@ -1,7 +1,8 @@
 """Run the Curve operator: wait for the leader Lease, then watch and reconcile resources until the Lease is lost.
 
-`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod, `curve-operator hook ...` runs a Helm
-hook, and `curve-operator dashboard ...` serves a cluster's web dashboard.
+`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod, and `curve-operator survey ...` looks
+for the data of earlier clusters on a node. `curve-operator hook ...` runs a Helm hook, and
+`curve-operator dashboard ...` serves a cluster's web dashboard.
 """
 
 from __future__ import annotations
@@ -22,6 +23,10 @@ def main() -> None:
         from curve_operator.disk_setup.main import main as disk_main
 
         sys.exit(disk_main(sys.argv[2:]))
+    if sys.argv[1:2] == ["survey"]:
+        from curve_operator.disk_setup.survey import main as survey_main
+
+        sys.exit(survey_main(sys.argv[2:]))
     if sys.argv[1:2] == ["hook"]:
         from curve_operator.helm_hooks import main as hook_main
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from curve_operator.disk_setup.main import MARKER
 from curve_operator.names import DASHBOARD_AUDIENCE, dashboard_name, dashboard_viewer
 from curve_storage.crypto import keyring
 from curve_storage.units import GiB
@@ -207,16 +209,27 @@ class Installation:
     def uninstall(self, *, wipe: bool = False) -> None:
         """Delete all file systems and uninstall the release.
 
-        With `wipe`, the data on the nodes is deleted too. Otherwise the next installation adopts it and must have the
-        same components.
+        With `wipe`, the data on the nodes is deleted too. Otherwise the next installation waits for the choice in
+        `earlierData`.
         """
         self.remove_filesystems()
         if wipe and not self._gone():
+            self._erase_removed_disks()
             confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})
             self._box.kubectl("patch", "curvecluster", CLUSTER, "-n", NAMESPACE, "--type=merge", "-p", confirmed)
         # Retry, because the chart refuses until the volumes of deleted PVCs have left the cluster's status.
         command = ("uninstall", RELEASE, "--namespace", NAMESPACE, "--ignore-not-found")
         self._box.wait("release uninstalled", lambda: self._box.helm(*command) or True, HEALTHY_TIMEOUT, every=2)
+
+    def _erase_removed_disks(self) -> None:
+        """Delete the directories of the disks that tests have removed from the cluster, which no wipe erases."""
+        status = self.cluster().get("status", {})
+        in_use = {(each["node"], each["path"]) for kind in ("disks", "metaservers") for each in status.get(kind, [])}
+        for node in self._box.nodes():
+            for marker in [*node.data.glob(f"curve/*/{MARKER}"), *node.data.glob(f"curve/*_*/*/{MARKER}")]:
+                path = f"/var/lib/{marker.parent.relative_to(node.data)}"
+                if (node.name, path) not in in_use and f'"{NAMESPACE}/{CLUSTER}"' in marker.read_text():
+                    shutil.rmtree(marker.parent)
 
     def _gone(self) -> bool:
         return not self._box.get("curvecluster", "-n", NAMESPACE)["items"]

@@ -31,11 +31,11 @@ _STATUS_SOURCES = re.compile(r"curve_operator\.(?!kube|api\.crd|api\.kinds)|curv
 _STATUS_WORD = re.compile(r"(\{\})?[A-Z][a-z][A-Za-z0-9]*(\{\})?")
 _KUBERNETES_WORDS = {
     "Always", "AlwaysAllow", "CertificateSigningRequest", "ConfigMap", "ContainerCreating", "CronJob", "DaemonSet",
-    "Deployment", "Event", "Exists", "False", "IfNotPresent", "IgnoreExtraneous", "In", "Job", "Lease", "Never",
-    "NoExecute", "NoSchedule", "Node", "Normal", "NotIn", "Opaque", "PersistentVolume", "PersistentVolumeClaim", "Pod",
-    "PodDisruptionBudget", "PodInitializing", "ReadWriteOnce", "RuntimeDefault", "Secret", "Service", "StatefulSet",
-    "StorageClass", "SubjectAccessReview", "TokenReview", "True", "VolumeAttachment", "VolumeSnapshot",
-    "VolumeSnapshotClass", "VolumeSnapshotContent", "Warning",
+    "Deployment", "DirectoryOrCreate", "Event", "Exists", "FallbackToLogsOnError", "False", "IfNotPresent",
+    "IgnoreExtraneous", "In", "Job", "Lease", "Never", "NoExecute", "NoSchedule", "Node", "Normal", "NotIn", "Opaque",
+    "PersistentVolume", "PersistentVolumeClaim", "Pod", "PodDisruptionBudget", "PodInitializing", "ReadWriteOnce",
+    "RuntimeDefault", "Secret", "Service", "StatefulSet", "StorageClass", "SubjectAccessReview", "TokenReview", "True",
+    "VolumeAttachment", "VolumeSnapshot", "VolumeSnapshotClass", "VolumeSnapshotContent", "Warning",
 }  # fmt: skip
 
 

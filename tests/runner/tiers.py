@@ -95,6 +95,7 @@ _CLUSTER_PARTS = {
     "backups": _e2e("namespace_restore", "velero"),
     "lost-cluster": _e2e("lost_cluster"),
     "rescue": _e2e("rescue"),
+    "reinstallation": _e2e("reinstallation"),
     "standby": _e2e("standby_site"),
     "migration": _e2e("migration"),
     "oldest": _e2e("oldest_kubernetes"),

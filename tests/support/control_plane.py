@@ -119,6 +119,26 @@ class ControlPlane:
         done = self.kubectl("apply", "--server-side", "-f", "-", text=text)
         assert done.returncode == 0, done.stderr
 
+    def finish_surveys(self, namespace: str) -> None:
+        """Wait for the Jobs that precede a new cluster's daemons, and let them report that their nodes are empty."""
+
+        def list_jobs() -> Any:
+            selector = f"--selector={names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
+            return json.loads(self.kubectl("get", "jobs", "-n", namespace, selector, "-o", "json").stdout)["items"]
+
+        # The operator writes the status after it has created all Jobs.
+        self._wait(lambda: "EarlierData" in self.kubectl("get", "curveclusters", "-n", namespace, "-o", "json").stdout)
+        for job in list_jobs():
+            name = job["metadata"]["name"]
+            template = job["spec"]["template"]
+            metadata = {"name": name, "namespace": namespace, "labels": template["metadata"]["labels"]}
+            self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]})
+            ended = {"terminated": {"exitCode": 0, "message": "{}"}}
+            status = {"status": {"phase": "Succeeded", "containerStatuses": [{"name": "wipe", "state": ended}]}}
+            patch = ("--subresource=status", "--type=merge", f"--patch={json.dumps(status)}")
+            done = self.kubectl("patch", "pod", name, "-n", namespace, *patch)
+            assert done.returncode == 0, done.stderr
+
     def _start(self, name: str, command: list[str]) -> None:
         with (self._folder / f"{name}.log").open("wb") as log:
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)

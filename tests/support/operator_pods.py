@@ -10,7 +10,8 @@ import curve_operator
 from curve_kube.objects.custom import CurveCluster, CurveFilesystem
 from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
-from curve_operator.controllers.cluster import deletion
+from curve_operator.components.daemon_placement import place_daemons
+from curve_operator.controllers.cluster import deletion, earlier_data
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.filesystem import objectserver
@@ -55,7 +56,7 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
-    """Return the workloads of a cluster, its deletion, and its object servers."""
+    """Return the workloads of a cluster, its survey, its deletion, and its object servers."""
     directory = Path(curve_operator.__file__).with_name("templates")
     with_pods = {path.name.split(".")[0] for path in directory.iterdir() if "containers:" in path.read_text()}
     assert with_pods == TEMPLATES, "a template with pods was added or removed; update TEMPLATES and workloads()"
@@ -70,12 +71,12 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
     objectserver.plan_object_servers(
         parse_filesystem(from_manifest(CurveFilesystem, filesystem)), settings, seen, datetime.now(UTC), plan
     )
+    observed = ObservedCluster(from_manifest(CurveCluster, resource), OwnedObjects(made), nodes=NODES)
     found = [
         *made,
         *(dict(action.manifest) for action in plan.actions if isinstance(action, Apply)),
-        *deletion.wipe_jobs(
-            settings, ObservedCluster(from_manifest(CurveCluster, resource), OwnedObjects(made), nodes=NODES)
-        ),
+        *deletion.wipe_jobs(settings, observed),
+        *earlier_data.survey_jobs(settings, place_daemons(settings, observed)).values(),
     ]
     return [item for item in found if "template" in item.get("spec", {})]
 

@@ -597,6 +597,22 @@ class Tls(ApiModel):
     )
 
 
+CLUSTER_ID = Annotated[str, Field(max_length=100, pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$")]
+
+
+class EarlierData(ApiModel):
+    """What a new cluster does with the data that earlier clusters have left on its nodes."""
+
+    adopt: CLUSTER_ID | None = Field(
+        default=None, description="ID of the earlier cluster that this one continues, with all its volumes and files"
+    )
+    erase: list[CLUSTER_ID] | None = Field(
+        default=None,
+        max_length=1000,
+        description="IDs of the earlier clusters whose data is erased from the nodes. THAT DATA IS LOST",
+    )
+
+
 class ClusterSpec(ApiModel):
     """The desired state of a Curve cluster."""
 
@@ -652,6 +668,11 @@ class ClusterSpec(ApiModel):
         default=None,
         description="If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the daemons' "
         "data from the nodes",
+    )
+    earlier_data: EarlierData | None = Field(
+        default=None,
+        description="A new cluster whose nodes hold an earlier cluster's data waits for this choice. The condition "
+        "EarlierData has the ID. It has no effect once the cluster has started",
     )
     backup: Backup | None = Field(
         default=None,

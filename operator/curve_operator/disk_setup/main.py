@@ -153,7 +153,7 @@ def prepare(options: argparse.Namespace) -> None:
         mark(options.mount, load_owner(options.cluster), "the directory")
         return
     owner = load_owner(options.cluster)
-    with _mounted(
+    with mounted(
         options.device, options.mount, _ensure_formatted(options.device, wipe=options.wipe and not owner.served)
     ):
         mark(options.mount, owner, str(options.device))
@@ -170,7 +170,7 @@ def serve(options: argparse.Namespace) -> None:
     device name may refer to another disk by then.
     """
     owner = load_owner("")
-    with _mounted(options.device, options.mount, _ensure_formatted(options.device, wipe=False)):
+    with mounted(options.device, options.mount, _ensure_formatted(options.device, wipe=False)):
         mark(options.mount, owner, str(options.device))
         os.execvp(options.run[0], options.run)
 
@@ -202,13 +202,13 @@ def _ensure_formatted(device: Path, *, wipe: bool) -> dict[str, str]:
         except (DiskSetupError, subprocess.TimeoutExpired):
             # A partially created file system would look like foreign data at the next start.
             with suppress(OSError):
-                _zero_head(device)
+                zero_head(device)
             raise
         return probe(device)
 
 
 @contextmanager
-def _mounted(device: Path, target: Path, found: Mapping[str, str]) -> Iterator[None]:
+def mounted(device: Path, target: Path, found: Mapping[str, str]) -> Iterator[None]:
     """Lock and mount the device for the duration of the block. `found` is the result of `probe`."""
     claimed = try_lock(found.get("UUID") or str(device))
     if claimed is None:
@@ -308,7 +308,7 @@ def _wipe_directory(directory: Path, owner: Owner, skipped: list[str]) -> None:
                 skipped.append(foreign)
                 return
             # Remove the lock file last, so that no chunkserver can start on a partially removed store.
-            _remove(sorted(store.glob("*"), key=lambda entry: entry.name == store_owner.LOCK))
+            remove_entries(sorted(store.glob("*"), key=lambda entry: entry.name == store_owner.LOCK))
             # A chunkserver creates no subdirectory but the store, so any other is kept. Files and symlinks are removed.
             ours = []
             for entry in directory.iterdir():
@@ -317,7 +317,7 @@ def _wipe_directory(directory: Path, owner: Owner, skipped: list[str]) -> None:
                 else:
                     ours.append(entry)
             # Remove the markers last, so that an interrupted wipe can be resumed.
-            _remove(sorted(ours, key=lambda entry: entry.name in (MARKER, MARKER_COPY)))
+            remove_entries(sorted(ours, key=lambda entry: entry.name in (MARKER, MARKER_COPY)))
     except store_owner.InUse:
         raise DiskSetupError(
             f"wipe refused: a chunkserver is running on {directory} on {node_name()}; its data was kept"
@@ -346,7 +346,7 @@ def _wipe_etcd(directory: Path, skipped: list[str]) -> None:
                     "and was not modified"
                 )
                 return
-            _remove(list(directory.iterdir()))
+            remove_entries(list(directory.iterdir()))
     except store_owner.InUse:
         raise DiskSetupError(
             f"wipe refused: etcd is running on {directory} on {node_name()}; its data was kept"
@@ -366,7 +366,7 @@ def _peers(database: Path) -> list[str]:
         return sorted({found.group(1).decode(errors="replace") for found in _PEER.finditer(content)})
 
 
-def _remove(entries: Sequence[Path]) -> None:
+def remove_entries(entries: Sequence[Path]) -> None:
     for entry in entries:
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)
@@ -387,7 +387,7 @@ def _wipe_device(device: Path, owner: Owner, scratch: Path, skipped: list[str]) 
         return
     try:
         # The store's lock is visible through every mount of the file system.
-        with _mounted(device, scratch, found), store_owner.locked(scratch / store_owner.STORE / store_owner.LOCK):
+        with mounted(device, scratch, found), store_owner.locked(scratch / store_owner.STORE / store_owner.LOCK):
             foreign = _foreign_owner_reason(scratch, owner, str(device))
     except store_owner.InUse:
         raise DiskSetupError(
@@ -396,10 +396,10 @@ def _wipe_device(device: Path, owner: Owner, scratch: Path, skipped: list[str]) 
     if foreign:
         skipped.append(foreign)
         return
-    _zero_head(device)
+    zero_head(device)
 
 
-def _zero_head(device: Path) -> None:
+def zero_head(device: Path) -> None:
     """Zero the start of the device, so that `probe` finds it blank.
 
     Erasing the signature alone would not suffice. O_EXCL makes the open fail if the device is mounted anywhere.
@@ -418,7 +418,7 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
     Raises:
         DiskSetupError: The directory holds other data or belongs to another cluster.
     """
-    present = _markers(directory)
+    present = read_markers(directory)
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     our_data = bool(registered) and registered == owner.cluster_id
     if not present:
@@ -450,10 +450,10 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
 
 def read_owners(directory: Path) -> set[str]:
     """Return the UIDs of the CurveClusters that the two copies of the directory's marker file name."""
-    return {str(item["cluster"]) for item in _markers(directory)}
+    return {str(item["cluster"]) for item in read_markers(directory)}
 
 
-def _markers(directory: Path) -> list[dict[str, str]]:
+def read_markers(directory: Path) -> list[dict[str, str]]:
     """Return the parsed contents of both copies of the directory's ownership marker file, skipping unreadable ones.
 
     They differ if one is corrupt. Callers accept a match with either.

@@ -28,6 +28,7 @@ from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
+from curve_operator.model.earlier_data import NodeSurvey
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.obstacles import Obstacle
 from curve_operator.model.owned_objects import OwnedObjects
@@ -228,6 +229,7 @@ class ObservedCluster(ObservedResource):
         self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
         volume_affinities: The nodes that can use each of the daemons' bound PVCs.
         refusals: The StatefulSets whose new pods the API server would refuse. Read only for those about to restart.
+        surveys: What each Job has found of earlier clusters on its node. None once the cluster has had daemons.
     """
 
     objects: OwnedObjects
@@ -243,6 +245,7 @@ class ObservedCluster(ObservedResource):
     self_hosted_claims: frozenset[str] = frozenset()
     volume_affinities: Mapping[str, VolumeAffinity] = field(default_factory=dict)
     refusals: Mapping[str, Obstacle] = field(default_factory=dict)
+    surveys: Mapping[str, NodeSurvey] | None = None
     filesystems: tuple[FilesystemView, ...] = ()
     etcd: EtcdView = NO_ETCD
     credentials: CredentialsView = NO_CREDENTIALS_VIEW

@@ -10,6 +10,7 @@ from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
+from curve_operator.model.earlier_data import NO_CHOICE, EarlierDataChoice
 from curve_operator.model.replacement import DEFAULT_CREDENTIALS, CredentialSettings
 from curve_operator.model.secret_names import newest_suffix, suffix_of
 from curve_storage.model.pool_names import DEFAULT_POOL
@@ -225,6 +226,7 @@ class ClusterSettings:
     metaserver: MetaserverSettings | None = None
     dashboard: DashboardSettings | None = None
     credentials: CredentialSettings = DEFAULT_CREDENTIALS
+    earlier_data: EarlierDataChoice = NO_CHOICE
     secret_suffix: str = ""
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()

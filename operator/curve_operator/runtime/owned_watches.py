@@ -14,7 +14,7 @@ from typing import Final
 from curve_kube.client import KubeClient
 from curve_kube.objects.core import ConfigMap, Secret
 from curve_kube.objects.meta import KubeObject
-from curve_kube.objects.workloads import Deployment, StatefulSet
+from curve_kube.objects.workloads import Deployment, Job, StatefulSet
 from curve_kube.selectors import match_labels
 from curve_kube.watch_cache import WatchCache
 from curve_operator import names
@@ -23,10 +23,10 @@ from curve_operator.metrics import WATCH_EVENTS
 Wake = Callable[[str, str, str], None]
 """A callback that takes the kind, namespace and name of a resource to reconcile."""
 
-OWNED: Final[tuple[type[KubeObject], ...]] = (StatefulSet, Deployment, Secret, ConfigMap)
+OWNED: Final[tuple[type[KubeObject], ...]] = (StatefulSet, Deployment, Secret, ConfigMap, Job)
 _SELECTOR: Final = match_labels({names.LABEL_MANAGED_BY: names.FIELD_MANAGER})
 _WATCH_SECONDS: Final = 60
-"""The duration of one watch request. Each needs a new connection, and there are four for each namespace."""
+"""The duration of one watch request. Each needs a new connection, and there are five for each namespace."""
 
 
 @dataclass(frozen=True, slots=True)

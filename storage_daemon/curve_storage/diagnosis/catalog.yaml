@@ -102,6 +102,16 @@ node_tainted:
     - Nodes {} have taints, so Curve's daemons cannot start on them.
   remedy: Remove the taint, or add a toleration to the daemons' `placement` in the CurveCluster.
   runbook: troubleshooting/cluster.md#the-cluster-does-not-become-ready
+earlier_data:
+  severity: critical
+  leads: true
+  summary: A new cluster does not start, because its nodes hold the data of an earlier cluster.
+  explains:
+    [mds_unreachable, mds_unknown, dns_unavailable, pod_not_ready, controller_down, provisioning_failed, claim_pending,
+     resource_not_serving, resource_waiting]
+  remedy: >-
+    Adopt that data or erase it, by naming the earlier cluster's ID in `cluster.spec.earlierData` of the Helm values.
+  runbook: how-to/install.md#nodes-with-an-earlier-clusters-data
 etcd_unavailable:
   severity: critical
   effect: may_block

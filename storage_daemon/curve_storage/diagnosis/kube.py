@@ -9,7 +9,14 @@ from msgspec import Struct
 SNAPSHOT: Final = "snapshot"
 BACKUP: Final = "backup"
 CORDON: Final = "node.kubernetes.io/unschedulable:NoSchedule"
-NEGATIVE_CONDITIONS: Final = ("DisksRemoved", "MetaserversRemoved", "DisksRefused", "RolloutBlocked", "DeletionBlocked")
+NEGATIVE_CONDITIONS: Final = (
+    "DisksRemoved",
+    "MetaserversRemoved",
+    "DisksRefused",
+    "RolloutBlocked",
+    "DeletionBlocked",
+    "EarlierData",
+)
 """The conditions of Curve's resources that report a problem when they are True."""
 
 

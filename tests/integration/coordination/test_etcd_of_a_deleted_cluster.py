@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import time
 from pathlib import Path
@@ -13,11 +14,12 @@ from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_operator.components.etcd import command as etcd_command
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.disk_setup import main
+from curve_operator.disk_setup import main, survey
 from curve_operator.etcd.member_list import directory
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import Unavailable
+from curve_storage.mds.state import records
 from curve_storage.startup.config import EtcdConfig
 from tests.support.etcd_cluster import EtcdCluster
 
@@ -95,3 +97,28 @@ def test_wipe_keeps_etcd_data_of_other_cluster_with_same_directory(
         assert main.main(["wipe", "--cluster", "u", "--etcd", str(member.parent)]) == 0
         assert member.exists() == left
         assert ("(member db-etcd-a-0.db-etcd.team-a.svc) and was not modified" in capsys.readouterr().err) == left
+
+
+async def test_survey_reads_the_latest_cluster_id_from_etcds_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run_survey(*options: str) -> object:
+        capsys.readouterr()
+        survey.main([f"--data-dir={tmp_path / 'data'}", "--name=curve/demo", *options])
+        return json.loads(capsys.readouterr().out)["found"]
+
+    with EtcdCluster(tmp_path / "etcd", 1) as cluster:
+        client = connect(cluster, 0)
+        for cluster_id in ("f" * 32, "1" * 32):
+            record = records.ClusterRecord(cluster_id=cluster_id)
+            for _ in range(70):
+                await client.put(f"/curve/curve/demo/{record.key}".encode(), records.encode(record))
+        await client.close()
+        # etcd writes its database file in the background.
+        while b"1" * 32 not in (tmp_path / "etcd/etcd0/member/snap/db").read_bytes():
+            await asyncio.sleep(0.05)
+    member = tmp_path / "data/curve-demo/etcd-a"
+    member.mkdir(parents=True)
+    (tmp_path / "etcd/etcd0").rename(member / "member")
+    assert run_survey(f"--erase={'f' * 32}") == {"1" * 32: [str(member)]}
+    assert run_survey(f"--erase={'1' * 32}") == {} and not any(member.iterdir())

@@ -9,6 +9,7 @@ import pytest
 
 from curve_operator.api import crd
 from curve_operator.api import kinds as resources
+from curve_operator.controllers.cluster import earlier_data
 from tests.support.control_plane import ControlPlane
 
 
@@ -21,6 +22,12 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
         done = plane.kubectl("wait", "--for=condition=Established", "crd", "--all")
         assert done.returncode == 0, done.stderr
         yield plane
+
+
+@pytest.fixture(autouse=True)
+def no_survey(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let new clusters start without the Jobs that look for earlier data, which nothing would run here."""
+    monkeypatch.setattr(earlier_data, "read_surveys", lambda settings, observed: None)
 
 
 @pytest.fixture(autouse=True)

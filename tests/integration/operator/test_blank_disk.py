@@ -18,6 +18,7 @@ from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.disk_setup import main
 from curve_operator.model import daemon_config
+from curve_storage.system import mirrored_file
 
 pytestmark = [pytest.mark.root, pytest.mark.etcd]
 MAIN = """
@@ -113,6 +114,25 @@ def test_one_disk_is_not_mounted_through_two_devices(drive: Disk) -> None:
         assert first.stdout is not None and first.stdout.readline() == b"runs\n"
         assert "in use under another name" in drive.serve(drive.attach())
     assert json.loads(drive.serve(drive.devices[1]))["name"] == "ns/demo"
+
+
+def test_survey_finds_a_devices_cluster_and_erases_it_only_by_that_id(drive: Disk, tmp_path: Path) -> None:
+    def survey(*options: str) -> dict[str, list[str]]:
+        arguments = ["survey", f"--device={device}", "--device=/dev/missing", f"--scratch={drive.data}", *options]
+        command = ["unshare", "--mount", sys.executable, "-m", "curve_operator.main", *arguments]
+        report = json.loads(output_or_error(command))
+        assert not report["errors"]
+        return dict(report["found"])
+
+    device = drive.attach()
+    assert survey() == {}
+    (tmp_path / "identity").write_bytes(mirrored_file.encode({"cluster_id": "c-1"}))
+    script = f"mkdir {drive.data}/store; cp {tmp_path}/identity {drive.data}/store"
+    assert output_or_error(drive.serving(device, "sh", "-ec", script)) == ""
+    assert survey("--erase=c-2") == {"c-1": [device]}
+    assert survey("--erase=c-1") == {}
+    drive.belongs_to("second")
+    assert "ns/second" in drive.serve(device)
 
 
 def test_a_wiped_device_is_blank_for_the_next_cluster(drive: Disk) -> None:

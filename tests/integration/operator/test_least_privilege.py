@@ -164,6 +164,7 @@ def test_only_one_of_two_operators_manages_a_cluster_until_handover(kubernetes: 
         return run(kubernetes, "get", "events", "-n", place, f"--field-selector=reason={reason}")
 
     with operator(kubernetes, "first", tmp_path):
+        kubernetes.finish_surveys("team")
         until("the first has made daemons", chunkservers)
         with operator(kubernetes, "second", tmp_path):
             first = {"curve:first,1"}

@@ -115,6 +115,7 @@ def test_chart_is_installed_and_works_with_the_operator_and_the_plugin_of_the_wh
     environment = server.environment | {"KUBECONFIG": str(tmp_path / "kubeconfig")}
     with subprocess.Popen(["curve-operator", *options], cwd=server.directory, env=environment) as operator:
         try:
+            plane.finish_surveys(site.name)
             until("the operator has created etcd", lambda: any("etcd" in each for each in site.names("statefulsets")))
         finally:
             operator.kill()

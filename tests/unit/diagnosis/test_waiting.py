@@ -10,8 +10,9 @@ from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_operator import inventory
 from curve_storage.diagnosis import convert
-from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.findings import derive_findings, examine
 from curve_storage.diagnosis.kube import Claim, Condition, Kubernetes, VolumeSnapshot
+from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from tests.unit.diagnosis.states import cluster
@@ -63,6 +64,17 @@ def test_feature_level_is_reported_only_while_a_daemon_holds_it_back(is_blocked:
 )
 def test_resource_that_has_waited_for_long_gets_one_finding(conditions: list[Condition], expected: list[str]) -> None:
     assert [f"{each.code} {each.subject.rpartition('/')[2]}" for each in diagnose(conditions=conditions)] == expected
+
+
+def test_earlier_data_explains_why_a_new_cluster_has_no_mds() -> None:
+    resource: dict[str, Any] = {"kind": "CurveCluster", "namespace": "curve", "name": "curve", "since": NOW}
+    conditions = [
+        Condition(type="Ready", status="False", **resource),
+        Condition(type="EarlierData", status="True", message="Cluster c-1 has data in /d on n1", **resource),
+    ]
+    state = ClusterState(time=NOW, unknown={"status": "no answer"}, kubernetes=Kubernetes(conditions=conditions))
+    (found,) = [each for each in examine([state]) if each.severity != "info"]
+    assert found.code == "earlier_data" and "c-1 has data in /d on n1" in found.evidence and found.effects
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ from curve_kubectl.proxy import KubeletUnreachable, ProxyConnection
 from curve_kubectl.redaction import Redactor
 from curve_operator import inventory, names
 from curve_operator.dashboard import source
+from curve_operator.disk_setup.report import Report
 from curve_operator.node_leases import judge_leases
 from curve_storage.cli.main import app as curve
 from curve_storage.crypto import keyring
@@ -299,6 +300,23 @@ GOOD = preflight.NodeFacts(
 def test_preflight_blames_only_the_faulty_node(change: dict[str, Any], expected: tuple[str, str]) -> None:
     checks = preflight.evaluate({"a": GOOD, "b": dataclasses.replace(GOOD, **change), "c": GOOD})
     assert [(each.node, each.name, each.result) for each in checks if each.remedy] == [("b", *expected)]
+
+
+def test_preflight_names_the_data_of_clusters_that_no_longer_exist(monkeypatch: pytest.MonkeyPatch) -> None:
+    kubectl = Kubectl(namespace="a")
+    running = from_manifest(CurveCluster, {"status": {"clusterId": "live"}})
+    monkeypatch.setattr(kubectl, "list_optional", lambda *_: [running])
+    reports = {
+        "a": Report({"live": ["/a"]}),
+        "b": Report({"live": ["/a"], "old": ["/b", "/c"]}),
+        "c": Report(errors=["cannot search /d"]),
+    }
+    survey = {node: dataclasses.replace(GOOD, data=report) for node, report in reports.items()}
+    assert [(each.result, each.detail) for each in preflight.check_earlier_data(kubectl, survey)] == [
+        ("passed", "none"),
+        ("warning", "cluster old in /b, /c"),
+        ("warning", "unknown: cannot search /d"),
+    ]
 
 
 def test_values_name_every_kubelet_directory_and_unchecked_node_is_critical() -> None:

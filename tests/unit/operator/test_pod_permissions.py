@@ -52,7 +52,7 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     spec = {"storage": {"nodeSelector": {}, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {
         "chunkserver": {"privileged", "/dev", "folder"},
-        "wipe": {"privileged", "/dev"},
+        "wipe": {"privileged", "/dev", "folder"},
         **{role: set() for role in ("etcd", "mds", "objectserver", "snapshotclone")},
         "controller": {"token"},
         "snapshot-controller": {"token"},

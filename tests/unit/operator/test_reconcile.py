@@ -13,6 +13,7 @@ from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResou
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
 from curve_operator import names
+from curve_operator.controllers.cluster import earlier_data
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.work_queue import ReconcileResult
 from curve_operator.runtime import namespaces
@@ -89,6 +90,12 @@ class ApiInMemory(KubeClient):
         for key, value in changes.items():
             item[key] = {**item.get(key, {}), **value}
         return copy.deepcopy(item)
+
+
+@pytest.fixture(autouse=True)
+def no_survey(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let new clusters start without the Jobs that look for earlier data, which nothing would run here."""
+    monkeypatch.setattr(earlier_data, "read_surveys", lambda settings, observed: None)
 
 
 @pytest.fixture
@@ -384,7 +391,7 @@ async def test_nothing_is_created_before_finalizer_is_set(api: ApiInMemory, monk
     operator = reconciler(api)
     await operator.reconcile("a", "demo")
     assert {kind for kind, _, _ in api.objects} <= {"Node", "Event", names.KIND}
-    monkeypatch.undo()
+    monkeypatch.setattr(api, "patch", patch)
     await operator.reconcile("a", "demo")
     assert len(workloads(api, "a")) == 6
     await operator.close()

@@ -8,6 +8,7 @@ it after that.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -204,19 +205,34 @@ def wipe_job(
     settings: ClusterSettings, observed: ObservedCluster, node: str, targets: list[tuple[str, str]], name: str
 ) -> Manifest:
     """Return a Job that wipes the given (`disk wipe` option, path) pairs on one node."""
-    mounts: list[dict[str, Any]] = []
-    volumes: list[dict[str, Any]] = []
     command = ["curve-operator", "disk", "wipe", "--cluster", settings.uid, "--cluster-id", observed.cluster_id]
-    has_devices = False
-    for index, (option, path) in enumerate(targets):
+    directories = {}
+    for option, path in targets:
         if option == "--device":
-            has_devices = True
             command += [option, path]
             continue
         # Keep the host path in the mount path, so that the Job's messages show it.
         command += [option, f"/wipe{path}"]
-        mounts.append({"name": f"d{index}", "mountPath": f"/wipe{path}"})
-        volumes.append({"name": f"d{index}", "hostPath": {"path": path}})
+        directories[f"/wipe{path}"] = path
+    has_devices = any(option == "--device" for option, _ in targets)
+    return disk_job(settings, node, name, command, directories, has_devices=has_devices)
+
+
+def disk_job(
+    settings: ClusterSettings,
+    node: str,
+    name: str,
+    command: list[str],
+    directories: Mapping[str, str],
+    *,
+    has_devices: bool,
+) -> Manifest:
+    """Return a Job that may erase data on one node. `directories` has the host path for each mount path."""
+    mounts: list[dict[str, Any]] = []
+    volumes: list[dict[str, Any]] = []
+    for index, (mount_path, path) in enumerate(directories.items()):
+        mounts.append({"name": f"d{index}", "mountPath": mount_path})
+        volumes.append({"name": f"d{index}", "hostPath": {"path": path, "type": "DirectoryOrCreate"}})
     if has_devices:
         mounts.append({"name": "dev", "mountPath": "/dev"})
         volumes.append({"name": "dev", "hostPath": {"path": "/dev"}})
@@ -229,6 +245,7 @@ def wipe_job(
             {"name": "NODE_NAME", "value": node},
             {"name": ETCD_SERVICE, "value": f"{settings.etcd_service}.{settings.namespace}.svc"},
         ],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
         "securityContext": manifests.DEVICE_SECURITY_CONTEXT if has_devices else manifests.HOST_PATH_SECURITY_CONTEXT,
     }
@@ -244,7 +261,7 @@ def wipe_job(
             "backoffLimit": 2,
             "activeDeadlineSeconds": WIPE_DEADLINE_SECONDS,
             "template": {
-                "metadata": {"labels": names.labels(settings.name, "wipe")},
+                "metadata": {"labels": {**names.labels(settings.name, "wipe"), names.LABEL_DAEMON: name}},
                 "spec": {
                     "nodeName": node,
                     "restartPolicy": "Never",

@@ -28,7 +28,7 @@ from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
 from curve_operator.clients.credentials import fetch_reports
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
-from curve_operator.controllers.cluster import confirmation, path_conflicts, replacement, tls_mode
+from curve_operator.controllers.cluster import confirmation, earlier_data, path_conflicts, replacement, tls_mode
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.observed import (
@@ -89,6 +89,7 @@ async def observe(
         readiness_errors=mds_errors | service_errors,
         claims=claims,
     )
+    observed = replace(observed, surveys=earlier_data.read_surveys(settings, observed))
     members = load_or_rebuild(settings, observed)
     etcd_view = await etcd.fetch_status(settings, observed, members.names, is_forced=members.is_forced)
     observed = replace(observed, etcd=etcd_view)

@@ -13,10 +13,11 @@ from pydantic import BaseModel, ValidationError
 
 from curve_kube.objects.custom import LAST_APPLIED, CustomResource
 from curve_operator import names
-from curve_operator.api.cluster_spec import ClusterSpec, Credentials
+from curve_operator.api.cluster_spec import ClusterSpec, Credentials, EarlierData
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.components import chunkserver, dashboard, etcd, mds, metaserver, snapshotclone
+from curve_operator.model.earlier_data import EarlierDataChoice
 from curve_operator.model.replacement import CredentialSettings
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import SpecReader
@@ -68,6 +69,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
         snapshotclone=snapshotclone.parse_spec(reader),
         dashboard=dashboard.parse_spec(reader),
         credentials=CredentialSettings(credentials.generation, frozenset(credentials.compromised_nodes or ())),
+        earlier_data=_parse_earlier_data(reader),
         secret_suffix=status.secret_suffix,
     )
     if len(settings.name) > names.MAX_CLUSTER_NAME:
@@ -75,6 +77,17 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
             f"the cluster's name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}"
         )
     return replace(settings, notes=tuple(dict.fromkeys(reader.notes)), problems=tuple(dict.fromkeys(reader.problems)))
+
+
+def _parse_earlier_data(reader: SpecReader) -> EarlierDataChoice:
+    given = reader.spec.earlier_data or EarlierData()
+    choice = EarlierDataChoice(given.adopt or "", tuple(sorted(set(given.erase or ()))))
+    if choice.adopt in choice.erase:
+        reader.problems.append(f"earlierData names cluster {choice.adopt} in both adopt and erase: remove one of them")
+    # The new cluster would get the ID that is to be erased, so a later installation would erase its data too.
+    if (reader.spec.mds.config or {}).get("cluster_id", "").strip("'\" ") in choice.erase:
+        reader.problems.append("earlierData.erase has the ID in mds.config.cluster_id: give the new cluster another ID")
+    return choice
 
 
 def report_pruned_fields(

@@ -15,7 +15,7 @@ from curve_operator.components import COMPONENTS, dashboard, fs_worker, local_po
 from curve_operator.components.base import PlanContext, Progress
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
-from curve_operator.controllers.cluster import backup, deletion, etcd_ca, renaming
+from curve_operator.controllers.cluster import backup, deletion, earlier_data, etcd_ca, renaming
 from curve_operator.controllers.cluster.deletion_blockers import find_deletion_blockers
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.controllers.cluster.replacement import plan_replacement
@@ -86,6 +86,10 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
                 f"cannot create chunkservers on paths of another cluster: {text}",
             )
         )
+    if not earlier_data.plan_survey(settings, observed, layout, now, plan):
+        # The pods of the CSI drivers mount this, and can start meanwhile.
+        plan_objects(plan, [manifests.client_config_map(settings)], observed.objects)
+        return plan, layout
     plan_objects(
         plan,
         [

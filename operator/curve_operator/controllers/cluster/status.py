@@ -142,7 +142,8 @@ def _etcd_members_to_report(context: PlanContext) -> MemberList:
     A list with changes that are not made must not be reported, because a lost list is later rebuilt from the status.
     """
     settings = context.settings
-    if settings.problems or settings.paused or context.observed.deleting:
+    may_wait_for_survey = context.observed.surveys is not None
+    if settings.problems or settings.paused or context.observed.deleting or may_wait_for_survey:
         return load_or_rebuild(settings, context.observed)
     return context.membership
 

@@ -50,7 +50,7 @@ _PENDING_SNAPSHOT_SECONDS: Final = threshold("snapshot_pending", "minutes") * 60
 
 CONDITION_CODES: Final = (
     "schedule_failing", "metadata_backup_failed", "resource_not_serving", "resource_not_ready", "deletion_blocked",
-    "resource_waiting", "rollout_blocked",
+    "resource_waiting", "rollout_blocked", "earlier_data",
 )  # fmt: skip
 """The codes of the findings that are derived from a custom resource's status conditions."""
 
@@ -136,6 +136,8 @@ def _report_condition(condition: Condition) -> Finding:
         name = f"{condition.namespace}/{condition.name}"
     elif condition.type == "RolloutBlocked":
         code = "rollout_blocked"
+    elif condition.type == "EarlierData":
+        code = "earlier_data"
     elif condition.type == "BackedUp":
         code = "metadata_backup_failed"
     elif condition.type == "Ready" and condition.kind in ("CurveCluster", "CurveFilesystem"):
