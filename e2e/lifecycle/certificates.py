@@ -7,6 +7,7 @@ has reached the pods.
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -20,6 +21,8 @@ from curve_storage.client import node_certificate
 from curve_storage.rpc.caller_identity import Caller, CallerRole
 from e2e.lifecycle.installation import LifecycleInstallation
 from testkit.installation.install import CLUSTER, NAMESPACE
+from testkit.installation.workload import sync_pods
+from testkit.testcluster.command import CommandFailed
 
 
 def _authorities(site: LifecycleInstallation) -> tuple[str, str]:
@@ -58,6 +61,9 @@ def _replace(site: LifecycleInstallation, what: str, key: str, *commands: tuple[
         return all(now.get(name, value) != value for name, value in before.items())
 
     site.wait(what, made)
+    # This only saves time, so it may fail for a pod that has just been deleted.
+    with suppress(CommandFailed):
+        sync_pods(site.kube_cluster, "--all", "-n", NAMESPACE)
     site.wait("updated Secrets mounted in all pods", lambda: not old & _in_pods(site))
     site.await_healthy()
 

@@ -13,7 +13,7 @@ import pytest
 from e2e.smoke import block_volume
 from e2e.smoke.faults import VerifiedLoad, container_processes, data_processes, kill_main, pod_name, pods
 from testkit.installation.install import NAMESPACE, XFS_CLASS, Installation
-from testkit.installation.workload import Workload, claim, late_binding_class, pod
+from testkit.installation.workload import Workload, claim, late_binding_class, pod, sync_pods
 from testkit.testcluster.cluster import KubeCluster
 from testkit.testcluster.command import CommandFailed
 from testkit.testcluster.progress import Progress
@@ -140,7 +140,12 @@ def test_mounted_xfs_volume_expands_online(box: KubeCluster, work: Workload) -> 
         box.kubectl(
             "patch", "pvc", "grow", "--type=merge", "-p", '{"spec":{"resources":{"requests":{"storage":"2Gi"}}}}'
         )
-        box.wait("file system grown", lambda: int(work.run("grow", "stat", "-f", "-c", "%b", "/data")) > 1.8 * before)
+
+        def has_grown() -> bool:
+            sync_pods(box, "grow")
+            return int(work.run("grow", "stat", "-f", "-c", "%b", "/data")) > 1.8 * before
+
+        box.wait("file system grown", has_grown, every=1)
     finally:
         work.delete("pod/grow", "pvc/grow")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from testkit.installation.install import STORAGE_CLASS
@@ -101,6 +102,11 @@ def stateful_set(name: str, *claims: dict[str, Any]) -> dict[str, Any]:
             "volumeClaimTemplates": templates,
         },
     }
+
+
+def sync_pods(box: KubeCluster, *selection: str) -> None:
+    """Make the kubelets apply changed Secrets and volume sizes to some pods now, instead of within 90 seconds."""
+    box.kubectl("annotate", "--overwrite", "pods", *selection, f"example.com/synced={time.time()}")
 
 
 class Workload:

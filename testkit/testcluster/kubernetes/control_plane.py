@@ -147,8 +147,6 @@ def manager(program: Path, credentials: Path) -> list[str]:
                 "cluster-signing-key-file": credentials / "ca.key",
                 "allocate-node-cidrs": "false",
                 "leader-elect": "false",
-                "node-monitor-grace-period": "20s",
-                "attach-detach-reconcile-sync-period": "5s",
                 "v": 1,
             }
         ),
