@@ -167,7 +167,7 @@ def _csi() -> Schema:
         logLevel=LOG_LEVEL,
         localVolumes=BOOLEAN,
         csiDriver=_closed(fsGroupPolicy=_one_of("File", "None", "ReadWriteOnceWithFSType")),
-        nodeLoss=_switch(afterSeconds=_integer(30, 86400)),
+        nodeLoss=_switch(afterSeconds=_integer(20, 86400)),
         controller=_closed(
             **POD, **EXTRAS, replicas=_integer(1, 5), httpPort=PORT, serviceAccountAnnotations=STRING_MAP
         ),

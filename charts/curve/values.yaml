@@ -213,7 +213,7 @@ csi:
   # This also restarts the pods of a volume whose file system has become read-only or has shut down.
   nodeLoss:
     enabled: true
-    afterSeconds: 30  # Time without heartbeats. The session_ttl of the MDS applies if it is longer.
+    afterSeconds: 20  # Time without heartbeats. Two thirds of the MDS's session_ttl apply if that is longer.
 
   controller:
     replicas: 2

@@ -35,7 +35,7 @@ from curve_csi.recovery.restore_events import RestoreEvents
 from curve_kube import credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
-from curve_storage.aio.repeat import idle, repeat
+from curve_storage.aio.repeat import repeat
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import eviction
 from curve_storage.telemetry import logs
@@ -48,7 +48,7 @@ class RecoveryTiming:
     """The timing of the loops that recover pods and volumes after node failures, in seconds.
 
     Attributes:
-        lost_node_interval: The shortest interval between checks for lost nodes.
+        lost_node_interval: The usual interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts, broken volumes and obsolete taints.
         orphan_interval: The interval between checks for attached volumes without a VolumeAttachment, and for
             refusals.
@@ -89,14 +89,14 @@ class Recovery:
         dead = DeadMountRecovery(cluster, objects, timing.dead_mount_grace)
         labeler = ClaimLabeler(cluster, options.recover)
 
+        lost_node_pause = timing.lost_node_interval
+
         async def check_lost_nodes() -> None:
+            nonlocal lost_node_pause
+            lost_node_pause = timing.lost_node_interval
             inventory = await node_inventory.fetch_inventory(cluster, options.node_loss_after)
             await lost.reconcile(inventory)
-            # The next check is useless until some node can have been silent for long enough. `_repeat` waits for one
-            # interval of that time, and the rest passes here. `idle` keeps this wait from counting as a hung loop.
-            extra_pause = max(0.0, lost.seconds_until_suspect(inventory) - timing.lost_node_interval)
-            with idle():
-                await asyncio.sleep(extra_pause)
+            lost_node_pause = lost.choose_pause(inventory, timing.lost_node_interval)
 
         async def check_dead_mounts() -> None:
             # A fenced volume is attached but no longer open, so the volumes that are open need not be listed.
@@ -111,7 +111,7 @@ class Recovery:
         ]
         if options.node_loss_after:
             loops += [
-                _repeat("lost nodes", timing.lost_node_interval, check_lost_nodes),
+                _repeat("lost nodes", lambda: lost_node_pause, check_lost_nodes),
                 _repeat("taints", timing.dead_mount_interval, objects.lift_taints),
             ]
         if driver := options.recover.get("block"):
@@ -156,6 +156,6 @@ def create_recovery(options: Options, cluster: Cluster) -> Recovery:
     )
 
 
-async def _repeat(name: str, interval: float, check: Callable[[], Awaitable[None]]) -> None:
+async def _repeat(name: str, interval: float | Callable[[], float], check: Callable[[], Awaitable[None]]) -> None:
     failure = "a check for nodes or pods that need recovery failed; retrying"
     await repeat(name, check, interval=interval, log=log, failure=failure, restart_helps=True)

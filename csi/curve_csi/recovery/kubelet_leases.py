@@ -74,6 +74,16 @@ class KubeletMonitor:
         seen = self._seen.get(node)
         return seen is not None and self._now - seen.since >= seen.timeout
 
+    def seconds_until_stopped(self, node: str) -> float:
+        """Return how much longer a kubelet must be silent to count as stopped, or 0 if it does or is unknown."""
+        seen = self._seen.get(node)
+        return max(0.0, seen.since + seen.timeout - self._now) if seen else 0.0
+
+    @property
+    def count(self) -> int:
+        """The number of kubelets."""
+        return len(self._seen)
+
     def version(self, node: str) -> str:
         """Return the resource version of a node's Lease, or '' if it has none."""
         return self._seen[node].version if node in self._seen else ""

@@ -33,7 +33,7 @@ from pathlib import Path
 
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.kube_objects import KubeObjects
-from curve_csi.recovery.kubelet_leases import KubeletMonitor
+from curve_csi.recovery.kubelet_leases import MAX_OBSERVATION_GAP, KubeletMonitor
 from curve_csi.recovery.node_inventory import NodeInventory
 from curve_kube.objects.storage import VolumeAttachment
 from curve_storage.client.cluster import Cluster
@@ -44,11 +44,9 @@ from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
 
-SUSPECT_FRACTION = 0.4
-"""The fraction of the node-loss timeout without storage heartbeats after which kubelet Leases are polled.
-
-Healthy nodes send heartbeats more often than that, so normally no Leases are read.
-"""
+_LEASES_PER_SECOND = 100
+"""The rate of reading Leases above which the checks become less frequent."""
+_MAX_PAUSE = MAX_OBSERVATION_GAP / 2
 MAX_CONCURRENT_NODES = 8
 """The maximum number of nodes that are recovered concurrently."""
 _FENCE_TIMEOUT = 10.0
@@ -92,8 +90,10 @@ class LostNodeRecovery:
         self._due = {name: due for name, due in self._due.items() if name in inventory.nodes}
         self._known_nodes &= inventory.nodes.keys()
         await self._release_evicted(inventory)
-        if all(node.silent_ms < 1000 * SUSPECT_FRACTION * self._after for node in inventory.nodes.values()):
+        if not inventory.nodes:
             return
+        # The Leases are read even while all is well. A kubelet's silence counts only from when its last renewal was
+        # seen, so a later start would delay every recovery.
         leases = await self._objects.leases()
         now = self._cluster.clock.monotonic()
         self._kubelets.observe(leases, now)
@@ -106,12 +106,17 @@ class LostNodeRecovery:
             if is_silent and is_due and len(self._tasks) < MAX_CONCURRENT_NODES:
                 self._tasks[name] = asyncio.create_task(self._run_recovery(inventory, inventory.nodes[name]))
 
-    def seconds_until_suspect(self, inventory: NodeInventory) -> float:
-        """Return how many seconds the next check for lost nodes can wait, even if all heartbeats stopped now."""
-        if self._evicted or self._tasks:
-            return 0.0
-        silent = max((node.silent_ms for node in inventory.nodes.values()), default=0) / 1000
-        return max(0.0, SUSPECT_FRACTION * self._after - silent)
+    def choose_pause(self, inventory: NodeInventory, interval: float) -> float:
+        """Return the seconds until the next check.
+
+        That is `interval`, or more in a large cluster, but never beyond the moment at which a node can count as lost.
+        """
+        usual = max(interval, min(self._kubelets.count / _LEASES_PER_SECOND, _MAX_PAUSE))
+        waits = (
+            max(self._after - node.silent_ms / 1000, self._kubelets.seconds_until_stopped(name))
+            for name, node in inventory.nodes.items()
+        )
+        return min([usual, *(wait for wait in waits if wait > 0)])
 
     def stop(self) -> None:
         for task in self._tasks.values():

@@ -289,6 +289,7 @@ class Access(_message.Message):
     DATA_KEY_FIELD_NUMBER: _builtins.int
     KEY_ERROR_FIELD_NUMBER: _builtins.int
     KEY_RECORD_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
     token_ttl_ms: _builtins.int
     data_key: _builtins.bytes
@@ -297,6 +298,8 @@ class Access(_message.Message):
     """Why `data_key` is missing. Everything but file contents remains usable."""
     key_record: _builtins.bytes
     """The wrapped data key, of which partition 0 keeps a copy."""
+    heartbeat_ms: _builtins.int
+    """If set, this mount is its node's heartbeat, and should renew its token this often."""
     @_builtins.property
     def filesystem(self) -> Global___Filesystem:
         """`mounts` and `nodes` are not set."""
@@ -320,10 +323,11 @@ class Access(_message.Message):
         data_key: _builtins.bytes = ...,
         key_error: _builtins.str = ...,
         key_record: _builtins.bytes = ...,
+        heartbeat_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_store_options", b"added_store_options", "data_key", b"data_key", "filesystem", b"filesystem", "key_error", b"key_error", "key_record", b"key_record", "store_options", b"store_options", "token", b"token", "token_ttl_ms", b"token_ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_store_options", b"added_store_options", "data_key", b"data_key", "filesystem", b"filesystem", "heartbeat_ms", b"heartbeat_ms", "key_error", b"key_error", "key_record", b"key_record", "store_options", b"store_options", "token", b"token", "token_ttl_ms", b"token_ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1406,6 +1406,7 @@ class OpenVolumeReply(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     DATA_KEY_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     session: _builtins.str
     session_ttl_ms: _builtins.int
     epoch: _builtins.int
@@ -1414,6 +1415,8 @@ class OpenVolumeReply(_message.Message):
     """The access token for the chunkservers' data ports."""
     data_key: _builtins.bytes
     """Secret. It is empty if the volume is not encrypted."""
+    heartbeat_ms: _builtins.int
+    """See `RefreshSessionReply`."""
     @_builtins.property
     def volume(self) -> Global___Volume: ...
     def __init__(
@@ -1426,10 +1429,11 @@ class OpenVolumeReply(_message.Message):
         generation: _builtins.int = ...,
         token: _builtins.bytes = ...,
         data_key: _builtins.bytes = ...,
+        heartbeat_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "epoch", b"epoch", "generation", b"generation", "session", b"session", "session_ttl_ms", b"session_ttl_ms", "token", b"token", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "epoch", b"epoch", "generation", b"generation", "heartbeat_ms", b"heartbeat_ms", "session", b"session", "session_ttl_ms", b"session_ttl_ms", "token", b"token", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1471,7 +1475,10 @@ class RefreshSessionReply(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
+    heartbeat_ms: _builtins.int
+    """If set, this session is its node's heartbeat, and should be refreshed this often."""
     @_builtins.property
     def volume(self) -> Global___Volume:
         """Its size may have increased."""
@@ -1481,10 +1488,11 @@ class RefreshSessionReply(_message.Message):
         *,
         volume: Global___Volume | None = ...,
         token: _builtins.bytes = ...,
+        heartbeat_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_ms", b"heartbeat_ms", "token", b"token", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3607,7 +3615,7 @@ class FenceNodeRequest(_message.Message):
     MOUNTS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     silent_ms: _builtins.int
-    """Fail if the node was seen within this time or within the session TTL."""
+    """Fail if the node was seen within this time or two thirds of the session TTL."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property

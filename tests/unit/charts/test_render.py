@@ -290,7 +290,7 @@ def test_rendered_volume_host_config_is_valid() -> None:
 @pytest.mark.parametrize(
     ("setting", "kinds", "after"),
     [
-        ("csi.nodeLoss.enabled=true", {"block", "fs"}, 30),
+        ("csi.nodeLoss.enabled=true", {"block", "fs"}, 20),
         ("csi.nodeLoss.enabled=false", {"block", "fs"}, 0),
         ("csi.drivers.block=false", {"fs"}, 30),
     ],

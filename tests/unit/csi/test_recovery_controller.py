@@ -290,14 +290,27 @@ async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: FakeC
     assert not world.has_pod and ("protected", "CurveMountDead") in world.reasons
 
 
-@pytest.mark.parametrize(("silent_ms", "pause"), [(0, 12), (9000, 3), (12_000, 0), (60_000, 0)])
-async def test_lost_nodes_are_not_checked_before_one_can_be_suspect(
-    world: FakeCluster, silent_ms: int, pause: float
+@pytest.mark.parametrize(
+    ("silent_ms", "kubelet_seconds", "pause"), [(0, 30, 2), (29_500, 30, 0.5), (60_000, 30, 2), (29_500, 4, 2)]
+)
+async def test_next_check_is_when_both_signs_of_a_lost_node_can_hold(
+    world: FakeCluster, silent_ms: int, kubelet_seconds: int, pause: float
 ) -> None:
+    """The kubelet's silence counts although the node still sends storage heartbeats."""
     world.hold("n1")
-    world.hold("n2", silent_ms=silent_ms)
+    world.running.remove("n1")
+    await world.watch(world.lost_nodes, kubelet_seconds)
+    world.hold("n1", silent_ms=silent_ms)
     inventory = await node_inventory.fetch_inventory(world.cluster, 0)
-    assert world.lost_nodes.seconds_until_suspect(inventory) == pytest.approx(pause)
+    assert world.lost_nodes.choose_pause(inventory, 2) == pytest.approx(pause)
+
+
+async def test_leases_of_a_large_cluster_are_read_less_often(world: FakeCluster) -> None:
+    world.hold("n1")
+    for number in range(1000):
+        world.put(LEASES, f"other-{number}")
+    await world.watch(world.lost_nodes, 2)
+    assert world.lost_nodes.choose_pause(await node_inventory.fetch_inventory(world.cluster, 0), 2) == 5
 
 
 async def seconds_until_restart(world: FakeCluster, recovery: BrokenVolumeRecovery, limit: int = 2000) -> float | None:

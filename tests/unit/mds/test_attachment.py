@@ -238,7 +238,7 @@ async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluste
     presence = pooled.term.node_liveness
     await pooled.term.namespace.create_volume("/b", GiB)
     await pooled.term.attachments.attach("/b", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=5)
-    presence.record_contact("n1")
+    presence.record_contact("n1", "session")
     pooled.clock.advance(31)
     pooled.term.resume(30)
     assert presence.holdings()["n1"].silent == pytest.approx(1)

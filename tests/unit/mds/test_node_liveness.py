@@ -30,13 +30,13 @@ async def written(cluster: Cluster, path: str, node: str) -> Any:
 
 async def test_fencing_unresponsive_node_affects_only_requested_volumes_it_holds(pooled: Cluster) -> None:
     a, b, c = [await written(pooled, *each) for each in (("/a", "n1"), ("/b", "n1"), ("/c", "n2"))]
-    await pooled.beats(29)
-    with pytest.raises(FailedPrecondition, match="silent for only 29 s"):
-        # A node is never fenced before its sessions would expire, even if the caller asks for a shorter wait.
+    await pooled.beats(19)
+    with pytest.raises(FailedPrecondition, match="silent for only 19 s"):
+        # A node is never fenced before it has missed two refreshes, even if the caller asks for a shorter wait.
         await pooled.term.node_liveness.fence("n1", 1, [a.entry.id], 3)
     await pooled.beats(1)
     for _ in range(2):
-        await pooled.term.node_liveness.fence("n1", 30, [a.entry.id, c.entry.id], 3)
+        await pooled.term.node_liveness.fence("n1", 20, [a.entry.id, c.entry.id], 3)
         assert {each[:2] for each in pooled.fences()} == {(a.entry.id, 2)}
     term = await pooled.lead()
     await pooled.beats(1)
@@ -45,6 +45,19 @@ async def test_fencing_unresponsive_node_affects_only_requested_volumes_it_holds
     for other in (b, c):
         await term.opener.refresh(other.entry.id, other.session.id)
     assert len(term.node_liveness.holdings()["n1"].volumes) == 2, "it stays the holder"
+
+
+async def test_one_session_of_each_node_is_its_heartbeat_until_it_falls_silent(pooled: Cluster) -> None:
+    opened = [await written(pooled, *each) for each in (("/a", "n1"), ("/b", "n1"), ("/c", "n2"))]
+
+    def refresh(*numbers: int) -> list[int]:
+        return [pooled.term.node_liveness.record_session_contact(opened[n].entry, opened[n].session) for n in numbers]
+
+    for _ in range(5):
+        await pooled.beats(2)
+        assert refresh(1, 0, 2) == [0, 2000, 2000]
+    await pooled.beats(10)
+    assert refresh(1, 0) == [2000, 0]
 
 
 async def test_node_silence_timer_restarts_after_mds_failover(pooled: Cluster) -> None:

@@ -84,7 +84,10 @@ spec:
       {{- end }}
       {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
       {{- if eq $kind "block" }}
-      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- /* A failover needs the attacher, whose leader may have been on the lost node. With the default period of 5 s,
+             the other replica takes over only after up to 37 s. */}}
+      {{- $attacher := list "--default-fstype=ext4" "--leader-election-retry-period=1s" }}
+      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" $attacher) | nindent 6 }}
       {{- end }}
       {{- with $snapshots }}
       {{- $groups := printf "--feature-gates=CSIVolumeGroupSnapshot=%t" (and .groups (eq $kind "block")) }}

@@ -86,6 +86,8 @@ class VolumeSession:
         # would otherwise fence the session that a later attempt has opened.
         self._attempt = 0
         self._ttl = 30.0
+        # The seconds between renewals if the MDS has made this session its node's heartbeat, and otherwise 0.
+        self._heartbeat = 0.0
         self._renewal: asyncio.Task[None] | None = None
         self._reopening: asyncio.Task[None] | None = None
         self.volume = mds_pb2.Volume(path=path, id=volume_id)
@@ -143,11 +145,12 @@ class VolumeSession:
         self.sn = max(self.sn, reply.volume.sn)
         self._id = reply.session
         self._ttl = reply.session_ttl_ms / 1000 or 30.0
+        self._heartbeat = reply.heartbeat_ms / 1000
         self.token = reply.token
         self._update_volume(reply.volume)
 
     def start_renewal(self) -> None:
-        """Start renewing the session in the background, three times per TTL."""
+        """Start renewing the session in the background, three times per TTL, or as often as the MDS asks."""
         self._renewal = asyncio.get_running_loop().create_task(self._renew_forever())
 
     async def renew(self, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True) -> None:
@@ -167,6 +170,7 @@ class VolumeSession:
         reply = await self._mds.namespace.RefreshSession(request, timeout=timeout, wait_for_ready=wait_for_ready)
         # Open connections send the new token with their next request.
         self.token = reply.token or self.token
+        self._heartbeat = reply.heartbeat_ms / 1000
         self._update_volume(reply.volume)
 
     async def refresh(self) -> None:
@@ -267,7 +271,9 @@ class VolumeSession:
                 retries = None
 
         def choose_pause() -> float:
-            return self._ttl / 3 if retries is None else retries.next()
+            pause = self._ttl / 3 if retries is None else retries.next()
+            # A heartbeat does not slow down after a failure, or its node would look lost long after a short outage.
+            return min(pause, self._heartbeat or pause)
 
         await repeat(
             "volume session", renew_once, subject=self.volume.path, interval=choose_pause, pause_first=True, log=_log

@@ -179,8 +179,10 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
             term = await self._confirmed_term(context)
         work = term.mounts.open(request.name, request.mount, again=request.again, node=calling_node())
         record, mount = await term.run(work)
-        term.node_liveness.record_mount_contact(mount)
-        return build_access(term, record, mount, with_key=True)
+        heartbeat_ms = term.node_liveness.record_mount_contact(mount)
+        access = build_access(term, record, mount, with_key=True)
+        access.heartbeat_ms = heartbeat_ms
+        return access
 
     async def ListNodeMounts(self, request: pb.NodeRequest, context: Context[Any, Any]) -> pb.MountList:
         term = await self._term_for_client(context)

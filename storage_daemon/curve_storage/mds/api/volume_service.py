@@ -261,7 +261,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 with_key=request.with_key,
             )
         )
-        term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
+        heartbeat_ms = term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
         if opened.session.write:
             await record_facts(term, [opened.entry.id], context)
         return pb.OpenVolumeReply(
@@ -272,6 +272,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             generation=opened.session.generation,
             token=opened.token,
             data_key=opened.data_key,
+            heartbeat_ms=heartbeat_ms,
         )
 
     async def RefreshSession(
@@ -282,8 +283,11 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         arrived = term.context.clock.monotonic()
         opened = await term.run(term.opener.refresh(request.volume_id, request.session, calling_node()))
         term.sessions.record_mutations(opened.session, request.mutation_counter, arrived)
-        term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or request.shared_node)
-        return pb.RefreshSessionReply(volume=convert.volume(term, opened.entry), token=opened.token)
+        shared_node = calling_node() or request.shared_node
+        heartbeat_ms = term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
+        return pb.RefreshSessionReply(
+            volume=convert.volume(term, opened.entry), token=opened.token, heartbeat_ms=heartbeat_ms
+        )
 
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         _restrict_server(await self._confirmed_term(context), "", request.volume_id)

@@ -2,6 +2,8 @@
 
 Nothing is stored in etcd. Silence is measured from the moment at which this MDS started serving, because no node could
 reach it before then. A node makes contact by refreshing a mount, or a *session*, which is one client's open volume.
+These refreshes are rare, because a node can have many. One mount or session of each node is therefore asked to refresh
+more often, as the node's *heartbeat*. Without it, a short outage could not be told from a long one.
 
 A volume's *holder* is the node that may write to it. A *shared* volume is attached to several nodes, of which at most
 one is the holder. Every access token carries the volume's *epoch*. Fencing takes two steps: a new epoch is stored in
@@ -24,6 +26,10 @@ from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import get_node_name
 from curve_storage.model.pool_names import is_local_pool
 
+HEARTBEAT_SECONDS = 2.0
+_HEARTBEAT_TAKEOVER_SECONDS = 3 * HEARTBEAT_SECONDS
+"""How long the sender of a node's heartbeat may be silent before another mount or session takes its place."""
+
 
 @dataclass(slots=True)
 class NodeHoldings:
@@ -32,6 +38,14 @@ class NodeHoldings:
     silent: float = 0.0
     volumes: list[EntryRecord] = field(default_factory=list)
     mounts: list[MountRecord] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class _Heartbeat:
+    """The latest heartbeat of a node. `sender` is the ID of a mount or a session."""
+
+    sender: int | str
+    at: float
 
 
 class NodeLiveness:
@@ -43,6 +57,7 @@ class NodeLiveness:
         self._attachments = attachments
         self._last_seen: dict[str, float] = {}
         self._mount_last_seen: dict[int, float] = {}
+        self._heartbeats: dict[str, _Heartbeat] = {}
 
     def start(self) -> None:
         """Count the silence of every node and mount from now."""
@@ -57,13 +72,24 @@ class NodeLiveness:
         self._last_seen = {node: min(now, last_seen + seconds) for node, last_seen in self._last_seen.items()}
         self._mount_last_seen = {mount: min(now, seen + seconds) for mount, seen in self._mount_last_seen.items()}
 
-    def record_contact(self, node: str) -> None:
-        if node:
-            self._last_seen[node] = self._context.clock.monotonic()
+    def record_contact(self, node: str, sender: int | str) -> int:
+        """Record a sign of life from a mount or session of a node.
 
-    def record_mount_contact(self, mount: MountRecord) -> None:
+        Return the milliseconds after which `sender` should repeat it if it is the node's heartbeat, and otherwise 0.
+        """
+        if not node:
+            return 0
+        now = self._last_seen[node] = self._context.clock.monotonic()
+        last = self._heartbeats.get(node)
+        if last is not None and last.sender != sender and now - last.at < _HEARTBEAT_TAKEOVER_SECONDS:
+            return 0
+        self._heartbeats[node] = _Heartbeat(sender, now)
+        return int(1000 * HEARTBEAT_SECONDS)
+
+    def record_mount_contact(self, mount: MountRecord) -> int:
+        """Count the refresh of a mount as a sign that it and its node are alive. Returns as `record_contact` does."""
         self._mount_last_seen[mount.id] = self._context.clock.monotonic()
-        self.record_contact(mount.node)
+        return self.record_contact(mount.node, mount.id)
 
     def forget_mount(self, mount_id: int) -> None:
         self._mount_last_seen.pop(mount_id, None)
@@ -73,16 +99,17 @@ class NodeLiveness:
         now = self._context.clock.monotonic()
         return now - self._mount_last_seen.setdefault(mount.id, now)
 
-    def record_session_contact(self, entry: EntryRecord, session: SessionRecord, shared_node: str = "") -> None:
-        """Count a session refresh as a sign that the volume's node is alive.
+    def record_session_contact(self, entry: EntryRecord, session: SessionRecord, shared_node: str = "") -> int:
+        """Count a session refresh as a sign that the volume's node is alive. Returns as `record_contact` does.
 
         A reader of a volume that is attached for writing does not count, because it may run on any machine. The holder
         does not tell where the client of a shared volume runs, so that client names its node in `shared_node`.
         """
         if shared_node in entry.shared:
-            self.record_contact(shared_node)
-        elif session.write or entry.read_only_attach:
-            self.record_contact(get_node_name(entry.holder))
+            return self.record_contact(shared_node, session.id)
+        if session.write or entry.read_only_attach:
+            return self.record_contact(get_node_name(entry.holder), session.id)
+        return 0
 
     def holdings(self) -> dict[str, NodeHoldings]:
         """Return the attached volumes and the mounts of each node, by node name.
@@ -100,6 +127,7 @@ class NodeLiveness:
             if mount.node:
                 result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)
         self._last_seen = {node: self._last_seen.get(node, now) for node in result}
+        self._heartbeats = {node: last for node, last in self._heartbeats.items() if node in result}
         for node, holdings in result.items():
             holdings.silent = now - self._last_seen[node]
         return result
@@ -113,14 +141,15 @@ class NodeLiveness:
         disk learns of the epoch before anyone can open the volume again.
 
         Raises:
-            FailedPrecondition: The node has been silent for less than `silent` seconds or less than `session_ttl`.
+            FailedPrecondition: The node has been silent for less than `silent` seconds, or for less than two of
+                the three intervals at which sessions are refreshed within `session_ttl`.
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
         context = self._context
         now = self._context.clock.monotonic()
         deadline = now + timeout
         silence = now - self._last_seen.get(node, now)
-        if silence < max(silent, context.config.session_ttl):
+        if silence < max(silent, 2 * context.config.session_ttl / 3):
             raise FailedPrecondition(
                 f"cannot fence the node: it has been silent for only {silence:.0f} s, counted from its last contact "
                 "or from when this MDS started serving",

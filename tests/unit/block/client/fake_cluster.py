@@ -78,6 +78,7 @@ class FakeCluster:
         self.session = ""
         self.token_seconds = 3600.0
         self.session_ttl = 30.0
+        self.heartbeat_ms = 0
         self.segments: dict[int, list[tuple[int, int]]] = {}
         self.throttle = (0, 0)
         self.mds_error: errors.CurveError | None = None
@@ -261,6 +262,7 @@ class FakeCluster:
             volume=self._volume(),
             session=self.session,
             session_ttl_ms=int(self.session_ttl * 1000),
+            heartbeat_ms=self.heartbeat_ms,
             epoch=self.epoch,
             generation=self.generation,
             token=self._token(rights),
@@ -270,7 +272,9 @@ class FakeCluster:
         self._called("RefreshSession")
         if request.session != self.session:
             raise errors.NotFound("no such session")
-        return mds_pb2.RefreshSessionReply(volume=self._volume(), token=self._token("rw"))
+        return mds_pb2.RefreshSessionReply(
+            volume=self._volume(), token=self._token("rw"), heartbeat_ms=self.heartbeat_ms
+        )
 
     async def CloseVolume(self, request: Any, timeout: float) -> mds_pb2.Empty:
         self._called("CloseVolume")

@@ -246,6 +246,17 @@ async def test_an_expired_token_is_renewed(fake: FakeCluster) -> None:
     await volume.close()
 
 
+async def test_session_that_is_the_heartbeat_of_its_node_keeps_its_pace_after_failures(fake: FakeCluster) -> None:
+    fake.session_ttl = 3600
+    fake.heartbeat_ms = 10
+    volume = await opened(fake)
+    await until(lambda: fake.mds_calls["RefreshSession"] > 2)
+    fake.mds_error = errors.Unavailable("no MDS answers")
+    await until(lambda: fake.mds_calls["RefreshSession"] > 6)
+    fake.mds_error = None
+    await volume.close()
+
+
 async def test_unknown_session_is_reopened(fake: FakeCluster) -> None:
     fake.session_ttl = 0.3
     volume = await opened(fake)

@@ -68,6 +68,8 @@ class AccessGrant:
         self._update_stores(access)
         # Renew after a third of the token's lifetime, which is given in milliseconds.
         self._interval = max(_MIN_RENEW_INTERVAL, min(access.token_ttl_ms / 3000, _MAX_RENEW_INTERVAL))
+        # The MDS asks for more frequent renewals if it has made this mount its node's heartbeat.
+        self._heartbeat = access.heartbeat_ms / 1000
         self._refresh = refresh
         self._channels: ChannelPool | None = None
 
@@ -174,13 +176,14 @@ class AccessGrant:
             self._update_key(access)
             self._update_stores(access)
         self.token = access.token
+        self._heartbeat = access.heartbeat_ms / 1000
 
     async def run_renewals(self) -> None:
         """Renew the token periodically until cancelled. While the MDS is unavailable, the old token stays in use."""
         await repeat(
             "file system token",
             lambda: self.renew_or_reopen(self.generation),
-            interval=lambda: self._interval,
+            interval=lambda: min(self._interval, self._heartbeat or self._interval),
             pause_first=True,
             log=_log,
             failure="failed to renew the token of a file system; it will be retried",
