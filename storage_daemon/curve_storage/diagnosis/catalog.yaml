@@ -77,11 +77,22 @@ node_down:
   explains:
     [chunkserver_unstable, chunkserver_offline, local_volumes_unavailable, node_not_ready, node_plugin_down,
      etcd_unavailable, mds_unreachable, pod_not_ready, metrics_unreachable, node_cordoned, node_tainted,
-     kubelet_unreachable, mds_unknown]
+     kubelet_unreachable, mds_unknown, dns_unavailable]
   remedy: >-
     Check the node's power and network, and start it. If it will not return,
     [replace it](../how-to/recover-from-node-failure.md). If most nodes will not, run `kubectl curve rescue NODE...`.
   runbook: how-to/recover-from-node-failure.md
+node_silent:
+  leads: true
+  summary: A node does not respond.
+  headline: ["Node {} does not respond.", "Nodes {} do not respond."]
+  explains:
+    [chunkserver_unstable, etcd_unavailable, mds_unreachable, mds_unknown, dns_unavailable, pod_not_ready,
+     metrics_unreachable]
+  remedy: >-
+    Check the node's power and network. If the node is running, check that the metrics ports of its daemons are
+    reachable.
+  runbook: how-to/diagnose.md#when-facts-are-missing
 node_cordoned: &refusing
   effect: degraded
   link: disks
@@ -723,6 +734,7 @@ resource_not_serving:
   runbook: reference/conditions.md
 rollout_blocked:
   summary: Some daemons keep their previous settings, because their new pods could not start.
+  headline: ["A rollout is blocked, because {}."]
   remedy: Remove the obstacle that the condition names. The rollout then continues automatically.
   runbook: troubleshooting/cluster.md#a-rollout-is-stuck
 deletion_blocked:
@@ -771,7 +783,7 @@ kubelet_unreachable:
   headline:
     - The kubelet of node {} cannot be reached, so the state of its daemons is unknown.
     - The kubelets of nodes {} cannot be reached, so the state of their daemons is unknown.
-  explains: [mds_unknown]
+  explains: [mds_unknown, mds_unreachable, etcd_unavailable, dns_unavailable]
   remedy: Check the node, its kubelet, and the network from the API server to it.
   runbook: how-to/diagnose.md#when-facts-are-missing
 mds_unknown:

@@ -43,6 +43,7 @@ TIMEOUT_SECONDS: Final = 3.0
 _BACKUPS_INTERVAL_SECONDS: Final = 20.0
 """Listing backups sends requests to an object store, which may charge for them."""
 _BACKUP_SERVICE: Final = "the snapshotclone service"
+_DNS_LOOKUPS: Final = 3
 _PAGE_ENTRIES: Final = 2000
 _PARSER: Final = ThreadPoolExecutor(1)
 """More threads would not parse faster, and would keep the interpreter lock from the dashboard's requests."""
@@ -97,11 +98,16 @@ async def _read_metrics(response: aiohttp.ClientResponse) -> str:
 async def _read_mds(mds: MdsClient | None, tls: TlsFiles | None, previous: ClusterState | None) -> ClusterState:
     if mds is None:
         return without_mds(time.time(), "the address of the MDS is not known")
+    # DNS is checked even if the MDS answers, because an open connection outlasts an outage of DNS.
+    state, dns_error = await asyncio.gather(_query_mds(mds, tls, previous), find_dns_error(host_of(mds.addresses[0])))
+    return replace(state, dns_error=dns_error)
+
+
+async def _query_mds(mds: MdsClient, tls: TlsFiles | None, previous: ClusterState | None) -> ClusterState:
     try:
         status = await mds.admin.GetStatus(pb.Empty(), timeout=TIMEOUT_SECONDS)
     except CurveError as error:
-        dns_error = await find_dns_error(host_of(mds.addresses[0]))
-        return replace(without_mds(time.time(), str(error)), dns_error=dns_error)
+        return without_mds(time.time(), str(error))
     state = ClusterState(time=time.time(), status=convert.status(status))
     await asyncio.gather(
         _read_topology(mds, state), _read_volumes(mds, state), _read_backups(mds, tls, state, previous)
@@ -114,6 +120,18 @@ async def find_dns_error(host: str) -> str:
     with suppress(ValueError):
         ipaddress.ip_address(host)
         return ""
+    # A resolver repeats a lost request only after five seconds, and one lost packet is no outage.
+    lookups = []
+    for _ in range(_DNS_LOOKUPS):
+        lookups.append(_start_lookup(host))
+        done, _ = await asyncio.wait(lookups, timeout=TIMEOUT_SECONDS / _DNS_LOOKUPS, return_when="FIRST_COMPLETED")
+        if done:
+            return done.pop().result()
+    return f"cannot look up {host}: no DNS server answers within {TIMEOUT_SECONDS:g} s"
+
+
+def _start_lookup(host: str) -> asyncio.Future[str]:
+    """Look up a host in the background. The result is why no DNS server has answered, or ""."""
     result: Future[str] = Future()
     result.set_running_or_notify_cancel()
 
@@ -128,10 +146,7 @@ async def find_dns_error(host: str) -> str:
 
     # A lookup cannot be cancelled, and the program would wait at its exit for a thread of an executor.
     threading.Thread(target=look_up, daemon=True).start()
-    try:
-        return await asyncio.wait_for(asyncio.wrap_future(result), TIMEOUT_SECONDS)
-    except TimeoutError:
-        return f"cannot look up {host}: no DNS server answers within {TIMEOUT_SECONDS:g} s"
+    return asyncio.wrap_future(result)
 
 
 async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T, *, peer: str = "the MDS") -> T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,13 @@ def test_dead_node_comes_first_while_kubernetes_still_calls_it_ready(
     assert len(found) == (1 if node == "n2" else 2)
 
 
+def test_dead_node_stays_down_when_one_of_its_pods_is_replaced_during_the_diagnosis() -> None:
+    state = running_cluster()
+    silence(state, "n7", renews_lease=False, through_kubelet=True)
+    state.scrapes.append(Scrape(target=Target(name="snapshotclone-0", node="n7"), time=0))
+    assert outline(state) == [["node_down", "kubelet_unreachable"]]
+
+
 def test_single_silent_disk_and_an_unreachable_kubelet_show_a_dead_node_before_its_lease_does() -> None:
     state = running_cluster(status=reporting(("chunkserver_unstable", 3)))
     state.disks[2].state = "unstable"
@@ -98,6 +106,43 @@ def test_dns_outage_is_named_instead_of_the_mds() -> None:
     lose_status(state, is_asked=True)
     state.dns_error = "cannot look up curve-mds-0"
     assert outline(state) == [["dns_unavailable"]]
+
+
+def test_dns_outage_is_named_although_an_open_connection_to_the_mds_still_works() -> None:
+    assert outline(running_cluster(dns_error="cannot look up curve-mds-0")) == [["dns_unavailable"]]
+
+
+@pytest.mark.parametrize("dns_error", ["", "cannot look up curve-mds-0"])
+@pytest.mark.parametrize(("through_kubelet", "code"), [(False, "node_silent"), (True, "kubelet_unreachable")])
+def test_silent_node_explains_the_loss_of_the_mds_and_of_dns_before_its_lease_is_overdue(
+    through_kubelet: bool, code: str, dns_error: str
+) -> None:
+    state = running_cluster(dns_error=dns_error)
+    lose_status(state, is_asked=True)
+    state.scrapes = [Scrape(target=Target(name="other", node="n1"), time=0)]
+    for _ in range(2):
+        silence(state, "n2", renews_lease=True, through_kubelet=through_kubelet)
+    (found,) = examine([state])
+    assert found.code == code and "n2" in found.summary
+
+
+def test_lookups_that_go_to_a_dead_node_do_not_make_its_failure_critical() -> None:
+    state = running_cluster(dns_error="cannot look up curve-mds-0")
+    state.scrapes = [Scrape(target=Target(name="other", node="n1"), time=0)]
+    for _ in range(2):
+        silence(state, "n7", renews_lease=False, through_kubelet=False)
+    assert [(each.code, each.severity) for each in examine([state])] == [("node_down", "warning")]
+
+
+async def test_one_lost_lookup_is_no_dns_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    released = threading.Event()
+    waits = iter([None, 0, 0])
+    monkeypatch.setattr("curve_storage.diagnosis.collect.TIMEOUT_SECONDS", 1.5)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: released.wait(next(waits)))
+    try:
+        assert not await find_dns_error("mds")
+    finally:
+        released.set()
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,8 @@ _WAITING_CONDITIONS: Final = {
     **dict.fromkeys(("CredentialsRead", "WorkerActive", "GarbageCollected", "StoresConfigured"), "False"),
     **dict.fromkeys(("Reconciling", "Progressing"), "True"),
 }
+_OBSTACLES: Final = {"NodeCordoned": "a node is cordoned", "NodeTainted": "a node has a taint"}
+"""The reasons of the condition RolloutBlocked that the first line of a finding names."""
 _WAITING_SECONDS: Final = threshold("resource_waiting", "minutes") * 60
 _PENDING_SNAPSHOT_SECONDS: Final = threshold("snapshot_pending", "minutes") * 60
 
@@ -136,6 +138,7 @@ def _report_condition(condition: Condition) -> Finding:
         name = f"{condition.namespace}/{condition.name}"
     elif condition.type == "RolloutBlocked":
         code = "rollout_blocked"
+        name = _OBSTACLES.get(condition.reason, "new pods could not start")
     elif condition.type == "EarlierData":
         code = "earlier_data"
     elif condition.type == "BackedUp":

@@ -15,7 +15,8 @@ from curve_storage.diagnosis.catalog import entries, make_finding, remedy, remed
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import Backup, ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
-from curve_storage.diagnosis.report import CRITICAL, Finding
+from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
+from curve_storage.diagnosis.rules.nodes import find_silent_nodes
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.untrusted import shell_word
 
@@ -24,8 +25,11 @@ _SILENT_MOUNT_SECONDS: Final = threshold("mount_silent", "minutes") * 60
 
 def check_mds(state: ClusterState) -> Iterator[Finding]:
     """Yield a finding for each health reason, notice and failed backup, or one that says that no MDS answers."""
+    if state.dns_error:
+        yield _report_dns_outage(state)
     if state.status is None:
-        yield _report_outage(state)
+        if not state.dns_error:
+            yield _report_outage(state)
         return
     disks = {disk.id: disk for disk in state.disks}
     pools = {pool.id: pool.name for pool in state.pools}
@@ -99,12 +103,22 @@ def _check_damaged_backups(state: ClusterState) -> Iterator[Finding]:
         yield make_finding("backup_damaged", f"backup/{newest.id}", evidence, names.get(series, []))
 
 
+def _report_dns_outage(state: ClusterState) -> Finding:
+    # Until Kubernetes notices that a node has failed, it sends a share of all lookups to the DNS server on that node.
+    ready = {node.name for node in state.kubernetes.nodes if node.ready} if state.kubernetes else set()
+    places = [f"node/{name}/dns" for name in sorted(ready & find_silent_nodes(state))]
+    claims = [volume.name for volume in state.volumes]
+    finding = make_finding("dns_unavailable", "cluster", state.dns_error, claims, places=places or ["cluster"])
+    # That passes within a minute, and must not make the node's failure look critical whenever a lookup is unlucky.
+    if places and state.status:
+        finding.severity = WARNING
+    return finding
+
+
 def _report_outage(state: ClusterState) -> Finding:
     """Return why the MDS's status is missing, which may be a fault of the cluster or only of the observer."""
     claims = [volume.name for volume in state.volumes]
     evidence = state.unknown.get("status", "")
-    if state.dns_error:
-        return make_finding("dns_unavailable", "cluster", state.dns_error, claims)
     if (etcd_up := state.values("curve_mds_etcd_up")) and not any(etcd_up):
         evidence = "no running MDS gets an answer from etcd"
         return make_finding("etcd_unavailable", "cluster", evidence, claims, places=_find_failed_pods(state, "etcd"))
@@ -134,7 +148,7 @@ def _find_failed_pods(state: ClusterState, *components: str) -> list[str]:
     objects = state.kubernetes or Kubernetes()
     # The pods of a node that has lost its power remain ready for almost a minute.
     silent = {node.name for node in objects.nodes if node.is_suspect}
-    silent |= {scrape.target.node for scrape in state.scrapes if scrape.kubelet_unreachable}
+    silent |= find_silent_nodes(state)
     pods = (pod for pod in objects.pods if pod.component in components and (pod.node or pod.required_node))
     # Without a failed pod, use a place that no node contains, because a finding without any is matched by its claims.
     return [pod.place for pod in pods if not pod.ready or pod.node in silent] or ["cluster"]

@@ -6,7 +6,7 @@ of replicas yet.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 
 from curve_storage.diagnosis.catalog import make_finding
@@ -24,8 +24,12 @@ def check_nodes(state: ClusterState) -> Iterator[Finding]:
         if disk.state in ("unstable", "offline"):
             silent[disk.node].append(disk)
     unreached = {scrape.target.node: scrape.error for scrape in state.scrapes if scrape.kubelet_unreachable}
-    for node, signs in sorted(_find_down_nodes(state, objects, silent, unreached.keys()).items()):
+    down = _find_down_nodes(state, objects, silent, unreached.keys())
+    for node, signs in sorted(down.items()):
         yield _report(state, "node_down", node, silent[node], ", and ".join(signs))
+    for node in sorted(find_silent_nodes(state) - down.keys() - unreached.keys()):
+        evidence = f"no daemon on {node} answers a request for its metrics, while those on other nodes do"
+        yield _report(state, "node_silent", node, silent[node], evidence)
     for pod in objects.pods:
         if pod.taint:
             node = pod.required_node
@@ -34,6 +38,17 @@ def check_nodes(state: ClusterState) -> Iterator[Finding]:
             yield _report(state, code, node, silent[node], f"pod {pod.name} needs {node}, which {cause}")
     for node, error in unreached.items():
         yield make_finding("kubelet_unreachable", f"node/{node}", error, name=node, places=[f"node/{node}"])
+
+
+def find_silent_nodes(state: ClusterState) -> set[str]:
+    """Return the nodes that the observer cannot reach, which is the first sign of a node's failure.
+
+    Either the kubelet is unreachable, or the node has several daemons and none answers, although other nodes do.
+    """
+    answering = {scrape.target.node for scrape in state.scrapes if not scrape.error}
+    failures = Counter(scrape.target.node for scrape in state.scrapes if scrape.error and answering)
+    silent = {node for node, count in failures.items() if node and count > 1} - answering
+    return silent | {scrape.target.node for scrape in state.scrapes if scrape.kubelet_unreachable}
 
 
 def _find_down_nodes(
@@ -45,7 +60,8 @@ def _find_down_nodes(
     hearing from the node or cannot reach it, or that several of its disks are silent. A single silent daemon may simply
     have crashed.
     """
-    alive = {scrape.target.node for scrape in state.scrapes if not scrape.error}
+    # Nothing answers through an unreachable kubelet. Such an answer is from a pod of the same name on another node.
+    alive = {scrape.target.node for scrape in state.scrapes if not scrape.error}.difference(unreached)
     # If no daemon at all could be scraped, the scrapes prove nothing, so believe Kubernetes.
     if not alive:
         alive.update(node.name for node in objects.nodes if not node.is_suspect)
