@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -24,8 +25,10 @@ _ROUTINE_REASONS = (
     "WaitForFirstConsumer", "WaitForPodScheduled",
 )  # fmt: skip
 """The steps of an operation, whose result has an event of its own."""
-_POD_FINDINGS = ("pod_not_ready", "metrics_unreachable")
-"""These come and go with every restart of a pod. They are shown while they last, but leave no entries."""
+_CONFIGURATION_MOUNT = re.compile(r'\b(secret|configmap) ("[^"]+" not found|cache)|" not registered')
+"""The kubelet's messages about a Secret or ConfigMap that a pod cannot mount yet."""
+_PASSING_FINDINGS = ("pod_not_ready", "metrics_unreachable", "node_silent", "collecting_reports")
+"""These come and go with a restart, or give way to a more precise finding. They are shown, but leave no entries."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +49,9 @@ def concerns_storage(event: Event) -> bool:
     """Return whether an event belongs on the activity page. Those about the routine life of pods do not."""
     if event.kind.startswith(_STORAGE_KINDS):
         return event.warning or event.reason not in _ROUTINE_REASONS
-    return event.reason.startswith("Curve") or event.reason in _STORAGE_WARNINGS
+    if event.reason in _STORAGE_WARNINGS:
+        return not _CONFIGURATION_MOUNT.search(event.message)
+    return event.reason.startswith("Curve")
 
 
 def describe_event(event: Event) -> Entry:
@@ -62,10 +67,10 @@ def compare_findings(before: Sequence[Finding], after: Sequence[Finding], time: 
     old = {(each.code, each.summary, each.subject) for each in flatten(before)}
     new = {(each.code, each.summary, each.subject) for each in flatten(after)}
     for finding in before:
-        if (finding.code, finding.summary, finding.subject) not in new and finding.code not in _POD_FINDINGS:
+        if (finding.code, finding.summary, finding.subject) not in new and finding.code not in _PASSING_FINDINGS:
             yield Entry(time, "good", f"No longer reported: {finding.summary}", finding.subject)
     for finding in after:
-        if (finding.code, finding.summary, finding.subject) not in old and finding.code not in _POD_FINDINGS:
+        if (finding.code, finding.summary, finding.subject) not in old and finding.code not in _PASSING_FINDINGS:
             yield Entry(time, finding.severity, finding.summary, finding.evidence)
 
 

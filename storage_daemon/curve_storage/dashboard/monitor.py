@@ -168,7 +168,7 @@ class Monitor:
             for pool in state.pools:
                 self.pool_histories[pool.name].add(start, state.time, [pool.used])
         if rates.seconds:
-            self.total_history.add(start, state.time, _charted_values(rates.total))
+            self.total_history.add(start, state.time, _charted_values(find_total_load(state, rates)))
 
     async def _record_claims(self, state: ClusterState, rates: Rates) -> None:
         start = state.time - rates.seconds
@@ -178,6 +178,12 @@ class Monitor:
                 del self.claim_histories[name]
         async for name in cooperatively(self.claim_histories.keys() | rates.claims.keys()):
             self.claim_histories[name].add(start, state.time, _charted_values(rates.claims.get(name)))
+
+
+def find_total_load(state: ClusterState, rates: Rates) -> Load | None:
+    """Return the load of all volumes, or None if it is unknown: some are in use, but none was measured."""
+    is_known = rates.seconds and (rates.claims or not any(volume.nodes for volume in state.volumes))
+    return rates.total if is_known else None
 
 
 def _charted_values(load: Load | None) -> list[float | None]:

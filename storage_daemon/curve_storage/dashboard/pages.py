@@ -22,7 +22,7 @@ from typing import Any
 from curve_storage.dashboard.activity import concerns_storage, describe_event
 from curve_storage.dashboard.backend import SourceListing
 from curve_storage.dashboard.history import RANGES, History, forecast
-from curve_storage.dashboard.monitor import CHARTED
+from curve_storage.dashboard.monitor import CHARTED, find_total_load
 from curve_storage.dashboard.view import View
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState, Volume
@@ -178,7 +178,7 @@ def _overview(view: View, query: Query) -> Data:
         "claims_in_use": sum(1 for volume in volumes if _is_in_use(volume)),
         "provisioned": sum(volume.size for volume in volumes if volume.path),
         "busiest": sorted(rows, key=_CLAIM_ORDERS["iops"])[:BUSIEST_CLAIMS],
-        "load": view.rates.total if view.rates.seconds else None,
+        "load": find_total_load(state, view.rates),
         "status": state.status,
     }
     if view.cluster:

@@ -9,10 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from curve_operator import inventory
+from curve_storage.dashboard.activity import concerns_storage
+from curve_storage.dashboard.monitor import find_total_load
 from curve_storage.diagnosis import kube, model
 from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.impact import assess_impact
+from curve_storage.diagnosis.report import Rates
 from curve_storage.units import GiB, MiB
 from tests.support.kube_objects import decoded
 from tests.unit.dashboard.test_server import Dashboard
@@ -126,3 +129,27 @@ async def test_activity_begins_with_the_failed_node_and_omits_routine_events(das
     assert activity["ongoing"]["rows"][0]["summary"] == "Node n3 is down."
     events = [each["title"].partition(":")[0] for each in activity["entries"]["rows"] if each["detail"] == "text"]
     assert events == ["FailedMount", "ProvisioningSucceeded"]
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_shown"),
+    [
+        ('secret "curve-etcd-tls" not found', False),
+        ("failed to sync configmap cache: timed out waiting for the condition", False),
+        ('object "curve-system"/"curve-client" not registered', False),
+        ('failed to find the secret keys in the namespace shop with error: secrets "keys" not found', True),
+        ("rpc error: code = Unavailable desc = no MDS answered", True),
+    ],
+)
+def test_activity_omits_failed_mounts_of_secrets_and_config_maps(cause: str, is_shown: bool) -> None:
+    message = f'MountVolume.SetUp failed for volume "v" : {cause}'
+    event = kube.Event(kind="Pod", namespace="shop", name="a", reason="FailedMount", message=message, warning=True)
+    assert concerns_storage(event) == is_shown
+
+
+def test_total_load_is_unknown_if_no_volume_in_use_was_measured() -> None:
+    state = cluster_with_dead_node()
+    rates = Rates(seconds=3)
+    assert find_total_load(state, rates) is rates.total
+    state.volumes[0].nodes = ["n3"]
+    assert find_total_load(state, rates) is None
