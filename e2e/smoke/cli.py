@@ -8,7 +8,7 @@ import sys
 
 from curve_storage.errors import CurveError
 from curve_storage.units import GiB
-from e2e.smoke import block_volume, diagnosis, shared_volume
+from e2e.smoke import block_volume, diagnosis, shared_volume, user_namespaces
 from testkit.installation.install import NAMESPACE, Installation
 from testkit.testcluster import tools
 from testkit.testcluster.cluster import KubeCluster
@@ -23,14 +23,21 @@ FIRST_BUILD_SECONDS = 360
 WHEEL_SECONDS = 240
 
 
-def up(progress: Progress, disk: int, compiled: bool, oldest_kubernetes: bool = False) -> None:
+def up(
+    progress: Progress, disk: int, compiled: bool, oldest_kubernetes: bool = False, recent_runtime: bool = False
+) -> None:
     """Run `make up` with `disk` bytes per chunkserver. A compiled wheel is used if it is requested or cached."""
     box = KubeCluster(progress=progress)
     cached = wheel.is_cached(box.paths)
     expected = START_SECONDS + FIRST_BUILD_SECONDS * tools.must_compile(box.paths)
     expected += WHEEL_SECONDS * (compiled and not cached)
     with progress.step("make up", expected):
-        box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached, oldest_kubernetes=oldest_kubernetes)
+        box.up(
+            extra_space=CHUNKSERVERS * disk,
+            compiled=compiled or cached,
+            oldest_kubernetes=oldest_kubernetes,
+            recent_runtime=recent_runtime,
+        )
         installation = Installation(box, progress, disk)
         installation.values["cluster"]["spec"]["dashboard"] = {"enabled": True}
         installation.install()
@@ -71,10 +78,11 @@ Next:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m e2e.smoke", description=__doc__)
-    parser.add_argument("action", choices=("up", "down", "job", "install", "uninstall"))
+    parser.add_argument("action", choices=("up", "down", "job", "install", "uninstall", "user-namespaces"))
     parser.add_argument("--disk", type=int, default=DEFAULT_DISK_GIB, help="GiB that each chunkserver preallocates")
     parser.add_argument("--compiled", action="store_true", help="compile the data path, which takes minutes")
     parser.add_argument("--oldest-kubernetes", action="store_true", help="start the oldest supported release")
+    parser.add_argument("--recent-runtime", action="store_true", help="use a runtime that supports user namespaces")
     given = parser.parse_args()
     if given.disk < DEFAULT_DISK_GIB:
         parser.error(f"--disk must be at least {DEFAULT_DISK_GIB}")
@@ -84,13 +92,15 @@ def main() -> None:
     box = KubeCluster(progress=progress)
     try:
         if action == "up":
-            up(progress, disk, given.compiled, given.oldest_kubernetes)
+            up(progress, disk, given.compiled, given.oldest_kubernetes, given.recent_runtime)
         elif action == "down":
             box.down()
         elif action == "install":
             Installation(box, progress, disk).install()
         elif action == "uninstall":
             Installation(box, progress).uninstall(wipe=True)
+        elif action == "user-namespaces":
+            user_namespaces.run(box, progress)
         else:
             block_volume.run(box, progress)
             shared_volume.run(box, progress)

@@ -45,10 +45,11 @@ class _Layout:
     stopped_nodes: int
     disk_size: int
     oldest_kubernetes: bool
+    recent_runtime: bool
 
     def apply_to(self, node: Node) -> Node:
         zone = f"z{(node.net.number - 1) % self.zones + 1}" if self.zones else ""
-        return replace(node, zone=zone, oldest_kubernetes=self.oldest_kubernetes)
+        return replace(node, zone=zone, oldest_kubernetes=self.oldest_kubernetes, recent_runtime=self.recent_runtime)
 
 
 class KubeCluster:
@@ -71,6 +72,7 @@ class KubeCluster:
         extra_space: int = 0,
         stopped_nodes: int = 0,
         oldest_kubernetes: bool = False,
+        recent_runtime: bool = False,
     ) -> None:
         """Start the cluster, or update a running one, and wait until it is ready.
 
@@ -85,6 +87,8 @@ class KubeCluster:
             extra_space: Bytes of host disk space that the workloads of a new cluster will need.
             stopped_nodes: How many of the last nodes stay off until they are started explicitly.
             oldest_kubernetes: Whether a new cluster runs the oldest release of Kubernetes that Curve supports.
+            recent_runtime: Whether a new cluster has a container runtime that can run pods in user namespaces, instead
+                of Debian's. Building it takes minutes.
         """
         with cluster_lock():
             preflight.check(self._configured_paths, 0 if self.running() else extra_space)
@@ -94,7 +98,10 @@ class KubeCluster:
                 self._remove_leftovers(state)
                 if oldest_kubernetes:
                     conda.ensure(self._configured_paths.kubernetes(True), self._progress, conda.OLDEST_KUBERNETES)
-                layout = _Layout(nodes, zones, stopped_nodes, root_disk.SIZE + extra_space, oldest_kubernetes)
+                if recent_runtime:
+                    tools.ensure_recent_runtime(self._configured_paths, self._progress)
+                disk_size = root_disk.SIZE + extra_space
+                layout = _Layout(nodes, zones, stopped_nodes, disk_size, oldest_kubernetes, recent_runtime)
                 self._start(layout, archives, seed)
             else:
                 self._load_changed(archives)

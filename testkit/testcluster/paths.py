@@ -62,6 +62,11 @@ class ClusterPaths:
         return ClusterPaths(self.cache / "oldest-kubernetes", self.runtime) if oldest else self
 
     @property
+    def recent_runtime(self) -> ClusterPaths:
+        """The paths whose `bin` has a newer containerd and runc than Debian's."""
+        return ClusterPaths(self.cache / "recent-runtime", self.runtime)
+
+    @property
     def go(self) -> Path:
         """The directory of the Go toolchain, its modules and its build cache."""
         return self.cache / "go"

@@ -34,6 +34,12 @@ def ensure(places: ClusterPaths, progress: Progress, names: Collection[str] = AL
     concurrently(progress, download, lambda: gobuild.GoBuilder(places, progress).ensure(built))
 
 
+def ensure_recent_runtime(places: ClusterPaths, progress: Progress) -> None:
+    """Install a container runtime that supports user namespaces, apart from the programs of the same names."""
+    conda.ensure(places.recent_runtime, progress, conda.RECENT_RUNC)
+    gobuild.GoBuilder(places, progress, target=places.recent_runtime).ensure(gobuild.RECENT_CONTAINERD)
+
+
 def must_compile(places: ClusterPaths, names: Collection[str] = FOR_CLUSTER) -> bool:
     """Return whether `ensure` would have to compile a program."""
     built = [gobuild.PROGRAMS[name] for name in names if name in gobuild.PROGRAMS]

@@ -6,6 +6,7 @@ against the time limit of a part.
 
 import sys
 
+from testkit.testcluster import tools
 from testkit.testcluster.images import gobuild
 from testkit.testcluster.paths import ClusterPaths
 from testkit.testcluster.progress import Progress
@@ -22,3 +23,5 @@ PROGRAMS = {
 if __name__ == "__main__":
     needed = dict.fromkeys(program for part in sys.argv[1:] or PROGRAMS for program in PROGRAMS.get(part, ()))
     gobuild.GoBuilder(ClusterPaths.default(), Progress()).ensure(list(needed))
+    if "kernel" in (sys.argv[1:] or ["kernel"]):
+        tools.ensure_recent_runtime(ClusterPaths.default(), Progress())

@@ -101,7 +101,7 @@ _CLUSTER_PARTS = {
     "migration": _e2e("migration"),
     "oldest": _e2e("oldest_kubernetes"),
     "dockerfile": _e2e("dockerfile"),
-    "kernel": _e2e("debian_kernel"),
+    "kernel": _e2e("debian_kernel", "user_namespaces"),
 }
 """The end-to-end tests that have a part of their own. The part `kubernetes` has the others."""
 (_EXTERNAL_TEST,) = _e2e("external_storage")

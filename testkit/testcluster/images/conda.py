@@ -31,12 +31,14 @@ class Package:
     Attributes:
         file: The file name of the x86-64 build. Other architectures get the same version through the channel's index.
         sha256: The checksum of that file.
-        programs: The files in the package's `bin` directory that are installed.
+        programs: The files that are installed.
+        directory: The directory of the package that contains them.
     """
 
     file: str
     sha256: str
     programs: tuple[str, ...] = ()
+    directory: str = "bin"
 
     @property
     def name(self) -> str:
@@ -103,6 +105,21 @@ OLDEST_KUBERNETES = (
     ),
 )
 """The daemons of the oldest release that the charts accept."""
+LIBSECCOMP = "libseccomp.so.2.6.0"
+RECENT_RUNC = (
+    Package(
+        "runc-1.4.1-hc050d84_0.conda",
+        "6966bf948a415cb97c4858720245dfe7083d9ecbd3a5260671bb65f92c891250",
+        ("runc",),
+    ),
+    Package(
+        "libseccomp-2.6.0-hb03c661_0.conda",
+        "5702c323cc6e1b9327f4f2aad32269301a4189944cdc847ee3ac9d6f96694d24",
+        (LIBSECCOMP,),
+        "lib",
+    ),
+)
+"""A runc that can make ID-mapped mounts, and the library that it needs in a newer version than Debian 12 has."""
 PROGRAMS = {program: package for package in PACKAGES for program in package.programs}
 
 
@@ -120,7 +137,7 @@ def ensure(places: ClusterPaths, progress: Progress, packages: Iterable[Package]
             with progress.step(f"downloading {package.name} {package.version}"):
                 content = unpack(package, directory)
             for program in package.programs:
-                cache.install(program, content / "bin" / program, package.sha256)
+                cache.install(program, content / package.directory / program, package.sha256)
 
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(install, [package for package in dict.fromkeys(packages) if not installed(package)]))

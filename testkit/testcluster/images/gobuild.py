@@ -86,6 +86,12 @@ VELERO = (
     Program("cp-plugin", "velero", f"{_VELERO_AWS}/hack/cp-plugin", _VELERO_AWS),
 )
 """Velero, its plugin for S3, and the program that installs the plugin. `make tools` leaves them out."""
+_CONTAINERD = "github.com/containerd/containerd/v2"
+RECENT_CONTAINERD = tuple(
+    Program(name, "containerd", f"{_CONTAINERD}/cmd/{name}", _CONTAINERD, (f"{_CONTAINERD}/version.Version",))
+    for name in ("containerd", "containerd-shim-runc-v2")
+)
+"""A containerd that can run pods in user namespaces, which Debian's cannot. `make tools` leaves it out."""
 _GINKGO = "github.com/onsi/ginkgo/v2"
 STORAGE_TESTS = (
     Program("storage.test", "storage-tests", "./storage.test", "k8s.io/kubernetes"),
@@ -132,13 +138,19 @@ def source_hash(program: Program, sources: Path = PROGRAM_SOURCES) -> str:
 
 
 class GoBuilder:
-    """Builds missing and outdated Go programs into the cache's `bin` directory."""
+    """Builds missing and outdated Go programs into the `bin` directory of `target`, or else of `places`."""
 
-    def __init__(self, places: ClusterPaths, progress: Progress, sources: Path = PROGRAM_SOURCES) -> None:
+    def __init__(
+        self,
+        places: ClusterPaths,
+        progress: Progress,
+        sources: Path = PROGRAM_SOURCES,
+        target: ClusterPaths | None = None,
+    ) -> None:
         self._places = places
         self._progress = progress
         self._sources = sources
-        self._cache = ProgramCache(places, progress)
+        self._cache = ProgramCache(target or places, progress)
         self._root = places.go / TOOLCHAIN.version
 
     def ensure(self, programs: Sequence[Program]) -> None:

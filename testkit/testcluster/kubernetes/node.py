@@ -6,6 +6,7 @@ import json
 import resource
 import shutil
 import sys
+import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from testkit.testcluster.command import run
 from testkit.testcluster.host import cgroups, network, root_disk
 from testkit.testcluster.host.network import NodeNetwork
 from testkit.testcluster.host.supervisor import ProcessSpec, with_parent
+from testkit.testcluster.images import conda
 from testkit.testcluster.kubernetes import pki
 from testkit.testcluster.kubernetes.control_plane import API_URL
 from testkit.testcluster.paths import ClusterPaths
@@ -21,6 +23,8 @@ from testkit.testcluster.paths import ClusterPaths
 CONFIG = "/etc/curve-box"
 PROGRAMS = "/opt/curve-box/bin"
 KUBERNETES_PROGRAMS = "/opt/curve-box/kubernetes"
+RUNTIME_PROGRAMS = "/opt/curve-box/runtime"
+DEBIAN_RUNC = "/usr/sbin/runc"
 LOGS = "/var/log/curve-box"
 CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 CNI_PROGRAMS = "/usr/lib/cni"
@@ -49,12 +53,14 @@ class Node:
     Attributes:
         zone: The zone label, or "" for none. Only `prepare` uses it.
         oldest_kubernetes: Whether to run the oldest supported release of Kubernetes. Only `prepare` uses it.
+        recent_runtime: Whether to run a newer containerd and runc than Debian's. Only `prepare` uses it.
     """
 
     places: ClusterPaths
     net: NodeNetwork
     zone: str = ""
     oldest_kubernetes: bool = False
+    recent_runtime: bool = False
 
     @property
     def name(self) -> str:
@@ -92,13 +98,15 @@ class Node:
         admin = authority.issue("network-policies", "system:masters")
         pki.write_secret(config / "network-policies.conf", pki.kubeconfig(API_URL, authority.certificate, admin))
         (config / "resolv.conf").write_text(f"nameserver {network.DNS_SERVICE}\n")
-        (config / "containerd.toml").write_text(containerd_configuration())
+        runc = f"{RUNTIME_PROGRAMS}/runc" if self.recent_runtime else DEBIAN_RUNC
+        (config / "containerd.toml").write_text(containerd_configuration(runc))
+        spec = json.loads(run([self.places.bin / "ctr", "oci", "spec"]))
         for file, content in {
             "cni/10-curve-box.conflist": cni_configuration(self.net),
             "kubelet.json": kubelet_configuration(self.group),
             # kube-proxy's nftables mode is enabled by default only from Kubernetes 1.31 on.
             "kube-proxy.json": proxy_configuration(self.name, "iptables" if self.oldest_kubernetes else "nftables"),
-            "container.json": container_defaults(json.loads(run([self.places.bin / "ctr", "oci", "spec"]))),
+            "container.json": container_defaults(spec, limit_files=not self.recent_runtime),
             "init.json": self._init_configuration(),
         }.items():
             (config / file).write_text(json.dumps(content, indent=1))
@@ -137,16 +145,25 @@ class Node:
             restart=False,
         )
 
+    def _runtime_binds(self) -> dict[str, str]:
+        if not self.recent_runtime:
+            return {RUNTIME_PROGRAMS: str(self.places.bin)}
+        programs = self.places.recent_runtime.bin
+        # runc starts a copy of itself with an empty environment, so the library must replace the node's own.
+        library = f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}/libseccomp.so.2"
+        return {RUNTIME_PROGRAMS: str(programs), library: str(programs / conda.LIBSECCOMP)}
+
     def _init_configuration(self) -> dict[str, Any]:
         environment = {
-            "PATH": f"{PROGRAMS}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            "PATH": f"{RUNTIME_PROGRAMS}:{PROGRAMS}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": "/root",
         }
 
         store = self._backing / "containerd"
+        directories = {"containerd": RUNTIME_PROGRAMS, **dict.fromkeys(("kubelet", "kube-proxy"), KUBERNETES_PROGRAMS)}
 
         def daemon(name: str, *arguments: str, socket: str = "") -> dict[str, Any]:
-            command = [f"{KUBERNETES_PROGRAMS if name.startswith('kube') else PROGRAMS}/{name}", *arguments]
+            command = [f"{directories.get(name, PROGRAMS)}/{name}", *arguments]
             return {"command": command, "env": environment, "log": f"{LOGS}/{self.name}-{name}.log", "socket": socket}
 
         return {
@@ -166,6 +183,7 @@ class Node:
             "read_only_binds": {
                 PROGRAMS: str(self.places.bin),
                 KUBERNETES_PROGRAMS: str(self.places.kubernetes(self.oldest_kubernetes).bin),
+                **self._runtime_binds(),
             },
             "daemons": [
                 daemon("containerd", "--config", f"{CONFIG}/containerd.toml", socket=CONTAINERD_SOCKET),
@@ -186,8 +204,8 @@ class Node:
         }
 
 
-def containerd_configuration() -> str:
-    """Return the containerd configuration: overlayfs, Debian's runc, and no AppArmor.
+def containerd_configuration(runc: str = DEBIAN_RUNC) -> str:
+    """Return the containerd configuration: overlayfs, the runc at the given path, and no AppArmor.
 
     Version 2 of the format works with containerd 1.6 and later. Lowering oom_score_adj is disabled because it needs a
     capability that the host may not grant.
@@ -212,15 +230,18 @@ state = "/run/containerd"
     runtime_type = "io.containerd.runc.v2"
     base_runtime_spec = "{CONFIG}/container.json"
     [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
-      BinaryName = "/usr/sbin/runc"
+      BinaryName = "{runc}"
       SystemdCgroup = false
 """
 
 
-def container_defaults(spec: dict[str, Any]) -> dict[str, Any]:
-    """Return containerd's default OCI specification `spec` with a soft limit of `OPEN_FILES`."""
+def container_defaults(spec: dict[str, Any], *, limit_files: bool = True) -> dict[str, Any]:
+    """Return containerd's default OCI specification `spec` with a soft limit of `OPEN_FILES`, or without limits.
+
+    To set any limit for a container in a user namespace, runc needs CAP_SYS_RESOURCE, which the host may not grant.
+    """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limits = [{"type": "RLIMIT_NOFILE", "soft": OPEN_FILES, "hard": hard}]
+    limits = [{"type": "RLIMIT_NOFILE", "soft": OPEN_FILES, "hard": hard}] if limit_files else []
     return {**spec, "process": {**spec["process"], "rlimits": limits}}
 
 

@@ -105,6 +105,10 @@ def private_kernel_settings(root: Path, files: Path) -> None:
             own = files / name.replace("/", ".")
             own.write_text(f"{value}\n")
             bind(own, setting)
+    # A pod in a user namespace may mount /proc only if the node has a mount of it in which nothing is masked.
+    unmasked = root / "run/unmasked-proc"
+    unmasked.mkdir()
+    mount("proc", unmasked, "proc")
 
 
 def write_identity(root: Path, name: str, address: str) -> None:
