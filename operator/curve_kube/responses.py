@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from curve_kube.objects.decoding import decode
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -80,7 +81,7 @@ async def check_status(response: aiohttp.ClientResponse, path: str) -> None:
         return
     body = await read_body(response, MAX_OBJECT_BYTES)
     try:
-        status = msgspec.json.decode(body, type=Status)
+        status = decode(body, Status)
     # A proxy or a load balancer answers with plain text.
     except ValueError:
         status = Status(message=body[:200].decode(errors="replace").strip())

@@ -19,6 +19,7 @@ from rich.text import Text
 from curve_kube import selectors
 from curve_kube.objects.core import LimitRange, Node
 from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import convert, decode
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
 from curve_operator import inventory, names
@@ -147,9 +148,9 @@ def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> No
             "clock_offset": clock - (before + after) / 2,
             "clock_error": (after - before) / 2,
         }
-        facts = msgspec.convert(facts, dict) | measured
+        facts = convert(facts, dict) | measured
         data = _find_data(kubectl, name, str(facts.pop("real_directory", directory)))
-        return replace(msgspec.convert(facts, NodeFacts), data=data)
+        return replace(convert(facts, NodeFacts), data=data)
     except CurveError as error:
         return error
     # One node's answer must not hide the results of the others.
@@ -161,7 +162,7 @@ def _find_data(kubectl: Kubectl, pod: str, directory: str) -> Report:
     """Return the data of Curve clusters in a host directory, whose path must contain no symbolic link."""
     command = ["curve-operator", "survey", "--data-root=/proc/1/root", f"--data-dir={directory}"]
     try:
-        return msgspec.json.decode(kubectl.execute(probe_pod.container_of(kubectl, pod), command), type=Report)
+        return decode(kubectl.execute(probe_pod.container_of(kubectl, pod), command).encode(), Report)
     except (CurveError, msgspec.MsgspecError) as error:
         return Report(errors=[str(error)])
 

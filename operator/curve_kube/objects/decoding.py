@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -20,19 +21,35 @@ _MAX_DEPTH: Final = 100
 _STRING_OR_BRACKET: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"|[\[\]{}]')
 _IDENTITY: Final = {"name": "name", "namespace": "namespace", "uid": "uid", "resourceVersion": "resource_version"}
 
+# msgspec describes a struct type when it first decodes one. A thread that finds the description half finished crashes
+# the process.
+_MSGSPEC_LOCK: Final = threading.RLock()
+
 
 class MalformedObject(CurveError):
     """A field of a Kubernetes object does not have the type that Curve expects."""
+
+
+def decode(body: bytes, shape: type[T]) -> T:
+    """Call `msgspec.json.decode` in a way that is safe in several threads."""
+    with _MSGSPEC_LOCK:
+        return msgspec.json.decode(body, type=shape)
+
+
+def convert(document: object, shape: type[T]) -> T:
+    """Call `msgspec.convert` in a way that is safe in several threads."""
+    with _MSGSPEC_LOCK:
+        return msgspec.convert(document, shape)
 
 
 def parse(body: bytes, shape: type[T]) -> T:
     """Decode a response of the API server. Raises Unavailable if it is not JSON of this shape."""
     try:
         try:
-            return msgspec.json.decode(body, type=shape)
+            return decode(body, shape)
         # Kubernetes stores JSON with up to 10,000 levels, for example in a custom resource.
         except RecursionError:
-            return msgspec.json.decode(_cut_off_deep_values(body), type=shape)
+            return decode(_cut_off_deep_values(body), shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Unavailable(
             f"cannot decode a response of the Kubernetes API: {error}", todo="If this persists, check the API servers"
@@ -42,7 +59,7 @@ def parse(body: bytes, shape: type[T]) -> T:
 def from_json(kind: type[K], body: bytes) -> K:
     """Decode an object. A section that cannot be decoded gets its defaults, and `decode_error` says why."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return msgspec.json.decode(body, type=kind)
+        return decode(body, kind)
     return _convert_leniently(kind, parse(body, object))
 
 
@@ -64,12 +81,12 @@ def require_complete(item: K) -> K:
 
 def _convert_leniently(kind: type[K], document: Any) -> K:
     try:
-        return msgspec.convert(document, kind)
+        return convert(document, kind)
     except msgspec.ValidationError:
         # Kubernetes writes some empty values as null, which means the same as leaving them out.
         document = _without_nulls(document)
     try:
-        return msgspec.convert(document, kind)
+        return convert(document, kind)
     except msgspec.ValidationError as error:
         return _salvage(kind, document if isinstance(document, dict) else {}, str(error))
 
@@ -79,9 +96,9 @@ def _salvage(kind: type[K], document: dict[str, Any], reason: str) -> K:
     sections = {}
     for key, section in document.items():
         with suppress(msgspec.ValidationError):
-            msgspec.convert({key: section}, kind)
+            convert({key: section}, kind)
             sections[key] = section
-    item = msgspec.convert(sections, kind)
+    item = convert(sections, kind)
     if "metadata" not in sections and isinstance(metadata := document.get("metadata"), dict):
         identity: dict[str, Any] = {field: str(metadata.get(key, "")) for key, field in _IDENTITY.items()}
         item = msgspec.structs.replace(item, metadata=ObjectMeta(**identity))

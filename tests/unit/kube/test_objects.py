@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 
 import msgspec
 import pytest
@@ -119,3 +121,25 @@ async def test_impossible_name_is_not_sent(name: str) -> None:
     api = FakeApiServer()
     assert await KubeClient(api).get(Pod, name, "tenant") is None
     assert not api.requests
+
+
+_CONCURRENT_DECODING = """
+import sys, threading
+from curve_kube.objects.decoding import from_json
+from curve_kube.objects.pods import Pod
+
+def decode():
+    barrier.wait()
+    from_json(Pod, b'{"metadata": {"name": "a"}, "spec": {"containers": [{"name": "b"}]}, "status": {"phase": "c"}}')
+
+sys.setswitchinterval(1e-6)
+barrier = threading.Barrier(8)
+for _ in range(barrier.parties):
+    threading.Thread(target=decode).start()
+"""
+
+
+def test_threads_can_decode_a_kind_for_the_first_time_together() -> None:
+    # Only a new process has never decoded a pod, and the failure is a segmentation fault.
+    result = subprocess.run([sys.executable, "-c", _CONCURRENT_DECODING], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
