@@ -241,15 +241,15 @@ csi:
     provisioner:
       image: {registry: registry.k8s.io, repository: sig-storage/csi-provisioner, tag: v6.3.0}
       extraArgs: []
-      resources: {requests: {cpu: 10m, memory: 32Mi}}
+      resources: {requests: {cpu: 10m, memory: 20Mi}}
     attacher:
       image: {registry: registry.k8s.io, repository: sig-storage/csi-attacher, tag: v4.12.0}
       extraArgs: []
-      resources: {requests: {cpu: 10m, memory: 32Mi}}
+      resources: {requests: {cpu: 10m, memory: 20Mi}}
     resizer:
       image: {registry: registry.k8s.io, repository: sig-storage/csi-resizer, tag: v2.2.0}
       extraArgs: []
-      resources: {requests: {cpu: 10m, memory: 32Mi}}
+      resources: {requests: {cpu: 10m, memory: 20Mi}}
     snapshotter:
       image: {registry: registry.k8s.io, repository: sig-storage/csi-snapshotter, tag: v8.6.0}
       extraArgs: []
@@ -277,7 +277,7 @@ csi:
       replicas: 1
       image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
       extraArgs: []
-      resources: {requests: {cpu: 5m, memory: 56Mi}}
+      resources: {requests: {cpu: 5m, memory: 40Mi}}
     # Let backup programs ask which blocks of a snapshot have changed (see docs/how-to/backup-tools.md#let-backup-programs-read-only-changed-blocks). This
     # needs the CRD of SnapshotMetadataService, which the chart does not install.
     metadata:
@@ -346,7 +346,7 @@ csi:
     # Replacing a keeper can break the mounts on its node. Its DaemonSet therefore uses OnDelete: drain a node before
     # you delete its keeper pod.
     resources:
-      requests: {cpu: 5m, memory: 16Mi}
+      requests: {cpu: 5m, memory: 24Mi}
     nodeSelector: {}
     tolerations: [{operator: Exists}]
     affinity: {}

@@ -41,6 +41,7 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
     cpu = sum(each.millicores for each in requests)
     memory = sum(each.memory for each in requests)
     assert memory <= 4 * GiB
+    assert sum(len(pod["spec"]["containers"]) for pod in pods) == 44
     page = (CHARTS.parent / "docs" / "reference" / "resources.md").read_text()
     rows = [tuple(map(int, row)) for row in re.findall(r"\| (\d+) \| (\d+)m \| (\d+) MiB \|", page)]
     assert rows.pop() == (len(pods), cpu, memory // MiB)
