@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.custom import CurveCluster, CurveSnapshotSchedule
 from curve_kube.objects.decoding import MalformedObject, from_json, from_manifest, require_complete
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolumeClaim
@@ -53,6 +53,7 @@ class Kubernetes:
         }
         volume = {"metadata": {"name": "pv"}, "spec": {"csi": {"volumeHandle": "h"}}, "status": {"phase": "Bound"}}
         self.schedules = [self.schedule]
+        self.cluster_status: dict[str, str] = {}
         self.objects: dict[str, dict[str, Any]] = {CONTENT: {}, SNAPSHOT: {}, "PersistentVolume": {"pv": volume}}
         self.data: set[str] = set()
         self.first = self.take()
@@ -105,6 +106,8 @@ class Kubernetes:
     async def list(self, kind: Any, *_: str, strict: bool = False, **__: Any) -> AsyncIterator[Any]:
         if kind is CurveSnapshotSchedule:
             manifests = self.schedules
+        elif kind is CurveCluster:
+            manifests = [{"metadata": {"name": "curve"}, "status": self.cluster_status}]
         elif kind is PersistentVolumeClaim:
             manifests = [{"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}]
         elif kind.resource.kind == self.broken:
@@ -165,6 +168,17 @@ async def test_backups_of_a_deleted_namespace_stay_for_their_days_and_then_expir
     site.delete_namespace()
     assert await site.run(days)
     assert not await site.run(1) and not site.objects[CONTENT]
+
+
+@pytest.mark.parametrize("status", [{"rescueTime": "2027-01-31T00:00:00Z"}, {"health": "Unavailable"}])
+async def test_abandoned_backup_from_before_a_rescue_stays_until_that_is_accepted(status: dict[str, str]) -> None:
+    site = Kubernetes()
+    site.delete_namespace()
+    assert await site.run(29)
+    site.cluster_status = status
+    assert await site.run(5)
+    site.cluster_status = {}
+    assert not await site.run(1)
 
 
 async def test_backup_from_just_before_the_deletion_stays_as_long_as_the_others() -> None:

@@ -115,13 +115,21 @@ async def test_young_backup_stays_whatever_the_schedule_says(classes: dict[str, 
     assert [change for change, _ in changes] == [("PATCH", "status")]
 
 
-@pytest.mark.parametrize(("rescue_time", "is_kept"), [("2026-12-02T00:00:00Z", True), ("2026-11-30T00:00:00Z", False)])
+@pytest.mark.parametrize(
+    ("status", "is_kept"),
+    [
+        ({"rescueTime": "2026-12-02T00:00:00Z"}, True),
+        ({"rescueTime": "2026-11-30T00:00:00Z"}, False),
+        ({"health": "Unavailable"}, True),
+        ({"health": "Degraded"}, False),
+    ],
+)
 async def test_backup_from_before_a_rescue_stays_until_that_is_accepted(
-    classes: dict[str, Any], rescue_time: str, is_kept: bool
+    classes: dict[str, Any], status: dict[str, str], is_kept: bool
 ) -> None:
     replies = {
         **classes,
-        "curveclusters": {"items": [{"metadata": {"name": "curve"}, "status": {"rescueTime": rescue_time}}]},
+        "curveclusters": {"items": [{"metadata": {"name": "curve"}, "status": status}]},
         "volumesnapshots": {"items": [backup(1, "curve-backup"), backup(2, "curve-backup", "2027-01-02T00:00:00Z")]},
     }
     assert (DELETE not in dict(await reconciled("curve-backup", 2, replies))) == is_kept

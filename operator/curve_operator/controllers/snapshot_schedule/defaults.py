@@ -31,7 +31,12 @@ from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.backup import DefaultSchedule
 from curve_operator.api.snapshot_schedule import ScheduleSpec
-from curve_operator.controllers.snapshot_schedule.kube_objects import BoundVolume, ListedSchedule, summarize_schedule
+from curve_operator.controllers.snapshot_schedule.kube_objects import (
+    BoundVolume,
+    ListedSchedule,
+    find_rescue_time,
+    summarize_schedule,
+)
 from curve_operator.controllers.snapshot_schedule.observed import LABEL_SCHEDULE
 from curve_operator.controllers.snapshot_schedule.retention import timestamp
 from curve_operator.metrics import CLAIMS_NEEDING_BACKUP, OPTED_OUT_CLAIMS
@@ -62,7 +67,7 @@ class Cluster:
 class Clusters:
     """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class.
 
-    `rescue_time` is the latest `status.rescueTime` of any cluster.
+    `rescue_time` is the result of `find_rescue_time`.
     """
 
     by_driver: dict[str, Cluster] = field(default_factory=dict)
@@ -83,13 +88,13 @@ class Defaults:
     volumes: dict[tuple[str, str], set[str]] = field(default_factory=dict)
 
 
-async def read_clusters(kube: KubeClient) -> Clusters:
+async def read_clusters(kube: KubeClient, now: datetime) -> Clusters:
     """Return the clusters that a backup class names in its annotation."""
     # The lists are strict, because the default schedules of a cluster that is missing from the result are deleted.
     listed = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
     targets = {f"{each.namespace}/{each.name}": each.spec.get("backup") for each in listed}
     classes = {each.name: each async for each in kube.list(VolumeSnapshotClass, strict=True, missing_ok=True)}
-    result = Clusters(rescue_time=max((each.status.get("rescueTime", "") for each in listed), default=""))
+    result = Clusters(rescue_time=find_rescue_time(listed, now))
     for name, item in sorted(classes.items()):
         if item.parameters.get("type") != "backup":
             continue

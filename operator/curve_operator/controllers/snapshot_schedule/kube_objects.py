@@ -13,9 +13,10 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 
 from curve_kube.client import KubeClient
-from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.custom import CurveCluster, CurveSnapshotSchedule
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.snapshots import VolumeSnapshotClass, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolume
@@ -138,3 +139,11 @@ async def attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> Curve
         except CurveError as error:
             errors.append(error)
     return errors[0] if errors else None
+
+
+def find_rescue_time(clusters: Sequence[CurveCluster], now: datetime) -> str:
+    """Return the time up to which snapshots must not expire because of a rescue that is not accepted, or ""."""
+    # A rescue ends an outage, and new snapshots can become ready before the status shows either.
+    if any(each.status.get("health") == "Unavailable" for each in clusters):
+        return retention.timestamp(now)
+    return max((str(each.status.get("rescueTime", "")) for each in clusters), default="")

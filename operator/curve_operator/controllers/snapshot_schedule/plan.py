@@ -87,7 +87,7 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     expired = _find_expired(spec, observed, histories, made_room, ages)
     delete, note = _apply_minimum_age([each for each in expired if not observed.predates_rescue(each)], observed, ages)
     if any(map(observed.predates_rescue, expired)):
-        note = "VolumeSnapshots from before a rescue are kept until `kubectl curve rescue --accept` is run"
+        note = "old VolumeSnapshots are kept during an outage, and after a rescue until `kubectl curve rescue --accept`"
     problems = [
         *_find_blocking_snapshots(histories, observed, newest),
         *_find_problems(spec, observed, newest, status.last_schedule_time),

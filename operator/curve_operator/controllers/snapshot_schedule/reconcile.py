@@ -91,7 +91,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     that the same schedules are not skipped every time.
     """
     schedules = await list_schedules(kube)
-    clusters = await _read_clusters(kube)
+    clusters = await _read_clusters(kube, now)
     volumes = await list_bound_volumes(kube) if schedules or (clusters and clusters.by_driver) else {}
     wanted = await _find_defaults(kube, clusters, schedules, volumes, now) if clusters else None
     failing = await _create_defaults(kube, wanted, schedules) if wanted else 0
@@ -125,10 +125,10 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     FAILING_SCHEDULES.set(failing)
 
 
-async def _read_clusters(kube: KubeClient) -> defaults.Clusters | None:
+async def _read_clusters(kube: KubeClient, now: datetime) -> defaults.Clusters | None:
     """Return the clusters, or None after a failure, which must not hold up the tenants' own schedules."""
     try:
-        return await defaults.read_clusters(kube)
+        return await defaults.read_clusters(kube, now)
     except (CurveError, ValidationError) as error:
         log.error("failed to read the clusters; the default schedules wait", error=str(error))
         return None

@@ -23,11 +23,13 @@ from datetime import UTC, datetime
 from functools import partial
 
 from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_operator.api.snapshot_schedule import ScheduleSpec
 from curve_operator.controllers.snapshot_schedule import abandoned, contents
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
     attempt_all,
+    find_rescue_time,
     get_classes,
     list_bound_volumes,
     list_schedules,
@@ -85,7 +87,8 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     # That list can take long. If keepDeletedDays was raised meanwhile, the old value would overwrite the new one in the
     # annotations, so read the specs again.
     specs = await _list_specs(kube)
-    selection.observed = replace(observed, keep_days=_get_keep_days(specs))
+    clusters = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
+    selection.observed = replace(observed, keep_days=_get_keep_days(specs), rescue_time=find_rescue_time(clusters, now))
     classes = await _read_classes(kube, selection.class_names)
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes.rules, classes.find_managed(specs), now)
     changes = [partial(patch_content, kube, name, annotations=each) for name, each in planned.annotate.items()]
