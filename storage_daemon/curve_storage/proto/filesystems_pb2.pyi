@@ -138,6 +138,7 @@ class Filesystem(_message.Message):
     MASTER_KEY_FIELD_NUMBER: _builtins.int
     IS_ROTATING_KEY_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    RESCUED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     status: Global___FilesystemStatus.ValueType
@@ -155,6 +156,8 @@ class Filesystem(_message.Message):
     """The metaservers still need the current `Access.key_record`."""
     history: _builtins.int
     """Changes with each rescue, after which a version of a file can recur with other contents."""
+    rescued_ms: _builtins.int
+    """When a rescue may have taken changes from it. 0 once an administrator has accepted that."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]: ...
     @_builtins.property
@@ -185,10 +188,11 @@ class Filesystem(_message.Message):
         master_key: _builtins.str = ...,
         is_rotating_key: _builtins.bool = ...,
         history: _builtins.int = ...,
+        rescued_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "history", b"history", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "history", b"history", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "rescued_ms", b"rescued_ms", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,6 +26,11 @@ from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.maintenance import trash as file_trash
+from curve_storage.fs.maintenance import undelete
+from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.metadata.ops import trash as trash_ops
+from curve_storage.fs.objectserver import growth
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.referrals import AddReferral
@@ -34,6 +39,7 @@ from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.view import trash
 from curve_storage.mds.volumes.purging import SEGMENT_LIMIT_INTERVAL
 from curve_storage.model.holder import NodeHolder
+from curve_storage.objectstore.api import StoreSpace
 from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.copysets import _write_damage_marker
@@ -43,6 +49,7 @@ from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_t
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.workers import WorkerMachine
 from tests.simulation.fs.world import FILESYSTEM, FilesWorld, MetaMachine
 from tests.simulation.runtime.disk import Disk
 from tests.simulation.runtime.patches import simulated
@@ -862,6 +869,78 @@ def test_rescued_volume_in_the_trash_gives_up_its_space_only_after_the_acceptanc
         await site.until("it is purged", lambda: volume.id not in site.tables.entries)
 
     run(scenario)
+
+
+@slow
+@pytest.mark.parametrize("lost", [1, 2])
+def test_lost_disks_do_not_lower_the_size_from_which_the_trash_of_files_is_limited(
+    monkeypatch: pytest.MonkeyPatch, lost: int
+) -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def find_limit() -> int:
+            pools = await site.call(site.mds.topology.ListPools, pb.Empty())
+            return growth.reported_limit(KiB, 2 * KiB, "default", pools, StoreSpace(100, 10, 100))
+
+        assert await find_limit() == 2 * KiB
+        await site.lose(*site.disks[:lost])
+        await site.rescue(*site.disks[:lost])
+        await asyncio.sleep(10)
+        assert await find_limit() == 2 * KiB
+
+    # Simulated disks are smaller than the step by which a store grows.
+    monkeypatch.setattr(growth, "GiB", KiB)
+    run(scenario)
+
+
+def start_worker(site: Rescuer) -> None:
+    site.world.workers.append(worker := WorkerMachine(site.world, "worker"))
+    site.start(worker)
+
+
+@slow
+def test_shared_pvc_that_is_back_in_the_trash_after_a_rescue_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def list_trash() -> list[str]:
+            async with lifecycle.admin_access(site.connection, FILESYSTEM) as (_, metadata):
+                return [each.path.name for each in await file_trash.list_items(metadata)]
+
+        async def recover() -> None:
+            async with open_session(site.connection, FILESYSTEM) as session:
+                (item,) = await file_trash.list_items(session.metadata)
+                await undelete.restore(session.metadata, [item], item.path, item.path)
+            assert not await list_trash()
+
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await quotas.create(site.connection, FILESYSTEM, "pvc", max_bytes=GiB)
+        await quotas.delete(site.connection, FILESYSTEM, "pvc")
+        await site.rescue_after(recover)
+        start_worker(site)
+        await asyncio.sleep(20)
+        assert await list_trash() == ["pvc"]
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await asyncio.sleep(10)
+        assert not await list_trash()
+
+    monkeypatch.setattr(trash_ops, "QUOTA_DIR_RETENTION_MS", 10_000)
+    run(scenario, files=True)
+
+
+@slow
+def test_objects_of_files_that_a_rescue_has_lost_stay_until_it_is_accepted() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        mount = await site.mount(1)
+        name = f"{1:016x}/{await create_file(mount, 'file')}_1_0_4"
+        async with open_session(site.connection, FILESYSTEM) as session:
+            await session.stores.client(0).put(name, b"data")
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        start_worker(site)
+        await asyncio.sleep(20)
+        assert not site.world.counts["orphans deleted"]
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await site.until("the object is deleted", lambda: site.world.counts["orphans deleted"])
+
+    run(scenario, files=True)
 
 
 @slow

@@ -57,6 +57,9 @@ def reported_limit(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply
     it, unless the store is about to refuse objects, so that trash must be purged.
     """
     with_offline = space.free >= space.total * _EXHAUSTED_BELOW_FREE
+    # After a rescue, a pool has no capacity until the lost disks are replaced. Its future size is unknown.
+    if with_offline and any(each.name == pool and not (each.capacity or each.offline) for each in pools.pools):
+        return max(size, max_size)
     return reachable_size(size, max_size, pool, pools, with_offline=with_offline)
 
 

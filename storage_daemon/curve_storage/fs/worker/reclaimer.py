@@ -16,6 +16,7 @@ from typing import Final
 
 from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError
 from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import MaintenanceSession
@@ -26,12 +27,14 @@ from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
+from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 
 URGENT_INTERVAL: Final = 0.2
 """Seconds between attempts to free space in a quota directory whose writes are about to wait for it."""
 _MIN_ORPHAN_INTERVAL: Final = 3600.0
 """Seconds between collections of orphaned objects while they fail, or while the store is nearly full."""
+_MDS_TIMEOUT: Final = 2.0
 
 _log = logs.get("fs-worker")
 
@@ -106,12 +109,26 @@ class Reclaimer:
         return self._space.free is not None and not (self._space.nearly_full or self._scanner.urgent)
 
     async def expire_trash(self) -> None:
-        metadata = self._session.metadata
-        while self._space.trash_due and (reply := await metadata.execute(self._partition_ino, ExpireTrash())).purged:
+        while self._space.trash_due:
+            command = ExpireTrash(only_for_space=await self._may_await_acceptance())
+            reply = await self._session.metadata.execute(self._partition_ino, command)
+            if not reply.purged:
+                return
             metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)
             note_progress()
             if reply.early:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
+
+    async def _may_await_acceptance(self) -> bool:
+        """Return whether the file system has had a rescue that is not accepted yet, or the MDS cannot tell.
+
+        The rescue may have lost a restore from the trash, or the slices of objects that now look like orphans.
+        """
+        try:
+            found = await self._cluster.mds.filesystems.Get(pb.NameRequest(name=self._name), timeout=_MDS_TIMEOUT)
+        except CurveError:
+            return True
+        return bool(found.rescued_ms)
 
     async def collect_orphans(self) -> None:
         """Give up the uploads that will never be committed, and delete all orphans if that is due."""
@@ -129,7 +146,7 @@ class Reclaimer:
         is_due = seconds_since_last >= (short_interval if self._space.nearly_full else interval)
         # A failed collection stays due, so the attempts are limited separately.
         now = self._cluster.clock.monotonic()
-        if is_due and now >= self._next_orphan_attempt:
+        if is_due and now >= self._next_orphan_attempt and not await self._may_await_acceptance():
             self._next_orphan_attempt = now + short_interval
             found = await orphans.collect(self._session)
             metrics.DELETED.labels(self._name, "orphans").inc(found.bytes)

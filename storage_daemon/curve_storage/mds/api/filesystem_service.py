@@ -55,6 +55,7 @@ def _to_proto(record: FilesystemRecord, mounts: list[pb.Mount], nodes: tuple[str
         prefix=record.prefix,
         created_ms=record.created_ms,
         history=record.history,
+        rescued_ms=record.rescued_ms,
         nodes=nodes,
         encrypted=record.data_key is not None,
         master_key=record.data_key.master if record.data_key else "",

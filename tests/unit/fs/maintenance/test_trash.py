@@ -69,6 +69,14 @@ async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, clai
     assert await maintain(worker, 10) == [] and (await worker.ask(GetSpace())).usage == SpaceUsage()
 
 
+async def test_expired_entries_can_be_kept_as_long_as_their_space_is_not_needed(worker: Any, claim: int) -> None:
+    for name in "abc":
+        await create(worker, claim, name, remove=True)
+    worker.world.wait(110)
+    assert [(await worker.do(ExpireTrash(only_for_space=True))).purged for _ in range(2)] == [1, 0]
+    assert await maintain(worker) == []
+
+
 async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota(worker: Any, claim: int) -> None:
     await create(worker, claim, "old", remove=True)
     await maintain(worker, 70)

@@ -125,17 +125,17 @@ def _drop_trash_link(partition: Partition, ino: int) -> None:
 
 def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
     """Purge one batch of the trash entries that have expired or whose space is needed."""
-    entries, early = find_due(partition, request.disk_nearly_full)
+    entries, early = find_due(partition, request.disk_nearly_full, only_for_space=request.only_for_space)
     purge(partition, [entry.id for entry in entries])
     return ExpireTrashReply(purged=len(entries), early=early)
 
 
-def find_due(partition: Partition, disk_nearly_full: bool) -> Due:
+def find_due(partition: Partition, disk_nearly_full: bool, *, only_for_space: bool = False) -> Due:
     """Return the next trash entries to purge.
 
     The first of these reasons that applies determines the result:
 
-    1. Entries have reached the end of their retention period.
+    1. Entries have reached the end of their retention period, unless `only_for_space` is set.
     2. A quota directory no longer exists, or has more trash than its limits allow.
     3. A metaserver's disk is nearly full.
     4. The object store is short of space.
@@ -146,7 +146,7 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> Due:
     quota_dirs = trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR, 1)
     expired = [each for each in files if now - each.clock >= partition.state.trash_retention_ms]
     expired += [each for each in quota_dirs if now - each.clock >= QUOTA_DIR_RETENTION_MS]
-    if expired or not (files or quota_dirs):
+    if (expired and not only_for_space) or not (files or quota_dirs):
         return Due(expired, early=False)
     if files and (due := _find_beyond_limits(partition)) is not None:
         return due

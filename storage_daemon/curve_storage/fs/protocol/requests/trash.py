@@ -85,9 +85,11 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
     Attributes:
         disk_nearly_full: Whether a metaserver's disk is nearly full. The leader sets this.
+        only_for_space: Whether entries stay beyond their retention period, unless their space is needed.
     """
 
     disk_nearly_full: bool = False
+    only_for_space: bool = False
 
     traits = maintenance_traits(when_full=WhenFull.RUN)
 
