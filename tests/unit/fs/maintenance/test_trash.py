@@ -77,6 +77,14 @@ async def test_expired_entries_can_be_kept_as_long_as_their_space_is_not_needed(
     assert await maintain(worker) == []
 
 
+async def test_quota_directory_keeps_its_space_while_a_rescue_awaits_acceptance(worker: Any, claim: int) -> None:
+    await create(worker, claim, "in use", 900)
+    await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
+    await worker.do(ReportStore(5000, 500, 5000))
+    assert not (await worker.do(ExpireTrash(only_for_space=True))).purged
+    assert await maintain(worker) == []
+
+
 async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota(worker: Any, claim: int) -> None:
     await create(worker, claim, "old", remove=True)
     await maintain(worker, 70)

@@ -139,6 +139,8 @@ def find_due(partition: Partition, disk_nearly_full: bool, *, only_for_space: bo
     2. A quota directory no longer exists, or has more trash than its limits allow.
     3. A metaserver's disk is nearly full.
     4. The object store is short of space.
+
+    With `only_for_space`, no quota directory is purged at all.
     """
     # An entry's `clock` is the value that the partition's clock had at its deletion, in milliseconds.
     now = partition.state.clock
@@ -150,6 +152,9 @@ def find_due(partition: Partition, disk_nearly_full: bool, *, only_for_space: bo
         return Due(expired, early=False)
     if files and (due := _find_beyond_limits(partition)) is not None:
         return due
+    if only_for_space:
+        # A rescue may have lost the restore of a quota directory, which is then the only copy of a PVC that is in use.
+        return Due([each for each in _find_for_full_store(partition) if not each.is_quota_dir], early=True)
     # While a deleted quota directory is still being removed, wait, because that may end the shortage.
     needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):

@@ -85,7 +85,7 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
     Attributes:
         disk_nearly_full: Whether a metaserver's disk is nearly full. The leader sets this.
-        only_for_space: Whether entries stay beyond their retention period, unless their space is needed.
+        only_for_space: Whether to purge only files whose space is needed. Nothing expires, and quota directories stay.
     """
 
     disk_nearly_full: bool = False
