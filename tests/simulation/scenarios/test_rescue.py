@@ -737,6 +737,33 @@ def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one(is_re
 
 
 @slow
+def test_restore_of_metadata_from_before_a_rescue_does_not_accept_it_for_a_file_system() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        backup = site.back_up_metadata()
+        await site.rescue_after(partial(create_file, await site.mount(1), "missed"))
+        await site.restore_metadata(backup)
+        assert FILESYSTEM in site.reasons().get("data_rescued", "")
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await site.restore_metadata(site.back_up_metadata())
+        assert "data_rescued" not in site.reasons()
+
+    run(scenario, files=True)
+
+
+@slow
+def test_restore_of_metadata_from_before_a_rescue_does_not_accept_it_for_a_volume() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abc.")
+        backup = site.back_up_metadata()
+        await site.rescue_after(partial(site.write, "/v", "..xy"))
+        await site.restore_metadata(backup)
+        assert "/v" in site.reasons().get("data_rescued", "")
+
+    run(scenario)
+
+
+@slow
 def test_file_system_that_is_adopted_after_a_rescue_is_reported_and_gets_new_disk_caches() -> None:
     async def scenario(site: Rescuer) -> None:
         backup = site.back_up_metadata()
