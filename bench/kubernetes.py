@@ -34,8 +34,7 @@ from testkit.playground.cluster import LogFunction, progress
 from testkit.testcluster.cluster import KubeCluster
 
 LABEL = "curve-bench"
-# A pod has 5 s, plus the 10 s for which a kubelet may wait to mount a volume until it has next reported its status.
-GOALS = {"bound": Goal(1.0, 1.0), "ready": Goal(15.0, 15.0), "burst": Goal(30.0, 30.0)}
+GOALS = {"bound": Goal(1.0, 1.0), "ready": Goal(5.0, 5.0), "burst": Goal(30.0, 30.0)}
 TIMEOUT = 180.0
 
 
