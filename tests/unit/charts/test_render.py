@@ -292,7 +292,7 @@ def test_rendered_volume_host_config_is_valid() -> None:
     [
         ("csi.nodeLoss.enabled=true", {"block", "fs"}, 20),
         ("csi.nodeLoss.enabled=false", {"block", "fs"}, 0),
-        ("csi.drivers.block=false", {"fs"}, 30),
+        ("csi.drivers.block=false", {"fs"}, 20),
     ],
 )
 def test_exactly_one_controller_runs_node_recovery(setting: str, kinds: set[str], after: int) -> None:
