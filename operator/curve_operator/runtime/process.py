@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import kopf
 
@@ -32,7 +33,7 @@ from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
 from curve_operator.runtime import namespaces as scope
 from curve_operator.runtime import owned_watches, watches
-from curve_operator.runtime.ownership import Ownership
+from curve_operator.runtime.ownership import Ownership, operator_of
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.clock import SystemClock
 from curve_storage.errors import ConfigError
@@ -109,8 +110,9 @@ class OperatorProcess:
         # These are the configured namespaces to which the operator has access. Here too, empty means all.
         watched = await scope.accessible_namespaces(kube, self.namespaces)
         publisher = StatusPublisher(kube, self.identity, lease.is_leader, clock.wall)
+        clusters = ClusterReconciler(kube, self.image, self.identity, lease.is_leader, namespaces=watched)
         reconcilers: dict[type[CustomResource], ClusterReconciler | FilesystemReconciler] = {
-            CurveCluster: ClusterReconciler(kube, self.image, self.identity, lease.is_leader, namespaces=watched),
+            CurveCluster: clusters,
             CurveFilesystem: FilesystemReconciler(kube, self.image, self.identity, lease.is_leader),
         }
         workers: dict[str, WorkQueue] = {}
@@ -137,8 +139,9 @@ class OperatorProcess:
             "stop": asyncio.create_task(stop.wait()),
         }
         if self.snapshot_schedules:
-            tasks["schedules"] = asyncio.create_task(schedules.serve(kube, clock))
-            tasks["sweep"] = asyncio.create_task(sweeps.keep_sweeping(kube, clock))
+            is_stale = partial(has_stale_status, clusters, operator_id)
+            tasks["schedules"] = asyncio.create_task(schedules.serve(kube, clock, is_stale))
+            tasks["sweep"] = asyncio.create_task(sweeps.keep_sweeping(kube, clock, is_stale))
         if watched:
             # This task ends when access to a namespace is gained or lost, so that the restart renews the watches.
             tasks["scope"] = asyncio.create_task(
@@ -163,6 +166,17 @@ class OperatorProcess:
             await asyncio.gather(*tasks.values(), return_exceptions=True)
             for reconciler in reconcilers.values():
                 await reconciler.close()
+
+
+def has_stale_status(reconciler: ClusterReconciler, operator_id: str, cluster: CurveCluster) -> bool:
+    """Return whether this operator has yet to update the status of a cluster with data.
+
+    The operator may have been down for a whole outage and its rescue. The status of a cluster that it does not manage
+    is trusted, because waiting for an update would never end.
+    """
+    is_watched = not reconciler.namespaces or cluster.namespace in reconciler.namespaces
+    is_managed = is_watched and operator_of(cluster) == operator_id
+    return is_managed and bool(cluster.status.get("poolCreated")) and not reconciler.has_reported(cluster)
 
 
 async def _watch_owned(namespaces: Sequence[str], workers: Mapping[str, WorkQueue]) -> None:

@@ -181,6 +181,16 @@ async def test_abandoned_backup_from_before_a_rescue_stays_until_that_is_accepte
     assert not await site.run(1)
 
 
+async def test_abandoned_backup_stays_while_the_status_may_have_missed_a_rescue() -> None:
+    site: Any = Kubernetes()
+    site.delete_namespace()
+    assert await site.run(30)
+    await sweeps.sweep(site, site.now, lambda _: True)
+    assert site.data
+    await sweeps.sweep(site, site.now, lambda _: False)
+    assert not site.data
+
+
 async def test_backup_from_just_before_the_deletion_stays_as_long_as_the_others() -> None:
     site = Kubernetes(keepDeletedDays=90)
     await site.run(1)

@@ -42,7 +42,9 @@ def classes() -> dict[str, Any]:
     return {each["metadata"]["name"]: each for each in found}
 
 
-async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list[tuple[tuple[str, str], Any]]:
+async def reconciled(
+    class_name: str, day: int, replies: dict[str, Any], is_stale: kube_objects.IsStale | None = None
+) -> list[tuple[tuple[str, str], Any]]:
     """Reconcile a daily schedule that last ran on day 2, and return the method, name and body of each change."""
     schedule = {
         "metadata": {"name": "daily", "namespace": "shop", "generation": 1},
@@ -64,7 +66,7 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
 
     async with test_utils.RawTestServer(answer) as server:
         connection = DirectConnection(without_tls(server.port), short_lived=True)
-        await reconcile.reconcile_all(KubeClient(connection), datetime(2027, 1, day, 12, tzinfo=UTC))
+        await reconcile.reconcile_all(KubeClient(connection), datetime(2027, 1, day, 12, tzinfo=UTC), is_stale)
     return changes
 
 
@@ -133,6 +135,20 @@ async def test_backup_from_before_a_rescue_stays_until_that_is_accepted(
         "volumesnapshots": {"items": [backup(1, "curve-backup"), backup(2, "curve-backup", "2027-01-02T00:00:00Z")]},
     }
     assert (DELETE not in dict(await reconciled("curve-backup", 2, replies))) == is_kept
+
+
+@pytest.mark.parametrize("is_stale", [True, False])
+async def test_last_snapshot_stays_while_the_status_may_have_missed_a_rescue(
+    classes: dict[str, Any], is_stale: bool
+) -> None:
+    replies = {
+        **classes,
+        "curveclusters": {"items": [{"metadata": {"name": "curve"}, "status": {"health": "Healthy"}}]},
+        "volumesnapshots": {
+            "items": [backup(1, "curve-snapshot"), backup(2, "curve-snapshot", "2027-01-02T00:00:00Z")]
+        },
+    }
+    assert (DELETE not in dict(await reconciled("curve-snapshot", 2, replies, lambda _: is_stale))) == is_stale
 
 
 async def test_history_of_a_deleted_claim_is_marked(classes: dict[str, Any]) -> None:

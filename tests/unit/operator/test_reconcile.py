@@ -18,6 +18,7 @@ from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.work_queue import ReconcileResult
 from curve_operator.runtime import namespaces
 from curve_operator.runtime.ownership import Ownership
+from curve_operator.runtime.process import has_stale_status
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
 from curve_storage.telemetry.metrics import registry
@@ -140,6 +141,37 @@ async def test_permission_error_is_reported_but_transient_error_is_not(api: ApiI
     with pytest.raises(PermissionDenied):
         await operator.reconcile("a", "demo")
     assert "secrets is forbidden" in api.condition("a", "demo", "Reconciled")["message"]
+    await operator.close()
+
+
+async def test_status_is_stale_unless_the_last_reconcile_has_written_it(api: ApiInMemory) -> None:
+    api.cluster("a", "demo", {"storage": DIRECTORY})
+    stored = api.objects[names.KIND, "a", "demo"]
+    stored["metadata"]["annotations"] = {names.ANNOTATION_OPERATOR: "own"}
+    stored["status"] = {"health": "Healthy", "poolCreated": True}
+    operator = reconciler(api)
+
+    async def is_stale() -> bool:
+        return has_stale_status(operator, "own", await api.get(CurveCluster, "demo", "a"))
+
+    before_restart = await api.get(CurveCluster, "demo", "a")
+    assert await is_stale()
+    assert not has_stale_status(operator, "another", before_restart)
+    await operator.reconcile("a", "demo")
+    assert not await is_stale()
+    assert has_stale_status(operator, "own", before_restart)
+
+    api.refuse["Secret"] = Unavailable("the API server restarts")
+    with pytest.raises(Unavailable):
+        await operator.reconcile("a", "demo")
+    assert await is_stale()
+    api.refuse.clear()
+    await operator.reconcile("a", "demo")
+    assert not await is_stale()
+
+    stored["spec"]["storage"] = "invalid"
+    await operator.reconcile("a", "demo")
+    assert await is_stale()
     await operator.close()
 
 

@@ -46,6 +46,8 @@ class ClusterReconciler:
     namespaces: Sequence[str] = ()
     """The namespaces that the operator watches. Empty means all."""
     _connections: dict[str, MdsConnection] = field(default_factory=dict)
+    _reported: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """The health and the rescue time of each cluster whose last reconcile has observed them."""
 
     @property
     def _publisher(self) -> StatusPublisher:
@@ -57,6 +59,11 @@ class ClusterReconciler:
             await connection.close()
         self._connections.clear()
 
+    def has_reported(self, cluster: CurveCluster) -> bool:
+        """Return whether a cluster's status has the health and the rescue time that its last reconcile has observed."""
+        listed = cluster.status.get("health"), cluster.status.get("rescueTime", "")
+        return self._reported.get(f"{cluster.namespace}/{cluster.name}") == listed
+
     async def reconcile(self, namespace: str, name: str) -> ReconcileResult:
         """Reconcile one resource and return when to requeue it.
 
@@ -64,21 +71,26 @@ class ClusterReconciler:
         """
         resource = await self.kube.get(CurveCluster, name, namespace)
         if resource is None:
+            self._reported.pop(f"{namespace}/{name}", None)
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
                 metrics.forget(f"{namespace}/{name}")
                 await connection.close()
             return ReconcileResult(0, gone=True)
-        return ReconcileResult(
-            await self._publisher.run_reporting_errors(
+        try:
+            delay = await self._publisher.run_reporting_errors(
                 ClusterStatus, resource, lambda now: self._reconcile(resource, now)
             )
-        )
+        except Exception:
+            self._reported.pop(f"{namespace}/{name}", None)
+            raise
+        return ReconcileResult(delay)
 
     async def _reconcile(self, resource: CurveCluster, now: datetime) -> float:
         try:
             settings = parse_cluster(resource, default_image=self.image)
         except InvalidArgument as error:
+            self._reported.pop(f"{resource.namespace}/{resource.name}", None)
             await self._publisher.publish(resource, rejected_status(ClusterStatus, resource, str(error), now))
             return REQUEUE_IDLE
         mds = self._connections.setdefault(f"{resource.namespace}/{resource.name}", MdsConnection())
@@ -107,6 +119,7 @@ class ClusterReconciler:
         status = await asyncio.to_thread(build_status, settings, observed, plan, layout, now, errors)
         metrics.record(settings, observed, status.phase)
         await self._publisher.publish(resource, status)
+        self._reported[f"{resource.namespace}/{resource.name}"] = status.health, status.rescue_time
         if errors:
             return REQUEUE_WAITING
         if changed:

@@ -60,7 +60,7 @@ class Observed:
         schedule_names: For the UID of every VolumeSnapshot, the schedule that its label names, or "" without a label.
         keep_days: The `keepDeletedDays` of the schedules by namespace and name.
         bound: The handles of the PersistentVolumes that have a PVC.
-        rescue_time: The time of a rescue that has not been accepted, the present during an outage, or else "".
+        rescue_time: The time of a rescue that has not been accepted, the present if there may be one, or else "".
     """
 
     schedule_names: Mapping[str, str]

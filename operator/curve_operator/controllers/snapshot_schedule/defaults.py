@@ -33,6 +33,7 @@ from curve_operator.api.backup import DefaultSchedule
 from curve_operator.api.snapshot_schedule import ScheduleSpec
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
     BoundVolume,
+    IsStale,
     ListedSchedule,
     find_rescue_time,
     summarize_schedule,
@@ -88,13 +89,13 @@ class Defaults:
     volumes: dict[tuple[str, str], set[str]] = field(default_factory=dict)
 
 
-async def read_clusters(kube: KubeClient, now: datetime) -> Clusters:
+async def read_clusters(kube: KubeClient, now: datetime, is_stale: IsStale | None) -> Clusters:
     """Return the clusters that a backup class names in its annotation."""
     # The lists are strict, because the default schedules of a cluster that is missing from the result are deleted.
     listed = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
     targets = {f"{each.namespace}/{each.name}": each.spec.get("backup") for each in listed}
     classes = {each.name: each async for each in kube.list(VolumeSnapshotClass, strict=True, missing_ok=True)}
-    result = Clusters(rescue_time=find_rescue_time(listed, now))
+    result = Clusters(rescue_time=find_rescue_time(listed, now, is_stale))
     for name, item in sorted(classes.items()):
         if item.parameters.get("type") != "backup":
             continue

@@ -141,9 +141,15 @@ async def attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> Curve
     return errors[0] if errors else None
 
 
-def find_rescue_time(clusters: Sequence[CurveCluster], now: datetime) -> str:
+IsStale = Callable[[CurveCluster], bool]
+"""Returns whether a cluster's status may be too old to show a rescue."""
+
+
+def find_rescue_time(clusters: Sequence[CurveCluster], now: datetime, is_stale: IsStale | None) -> str:
     """Return the time up to which snapshots must not expire because of a rescue that is not accepted, or ""."""
     # A rescue ends an outage, and new snapshots can become ready before the status shows either.
     if any(each.status.get("health") == "Unavailable" for each in clusters):
+        return retention.timestamp(now)
+    if is_stale and any(map(is_stale, clusters)):
         return retention.timestamp(now)
     return max((str(each.status.get("rescueTime", "")) for each in clusters), default="")

@@ -51,7 +51,7 @@ class Observed:
     `bound` names the PersistentVolumes whose snapshots do not count as those of a deleted PVC. For a default schedule,
     these are the ones that it covers, and otherwise all that have a PVC.
 
-    `rescue_time` is the time of a rescue that has not been accepted, the present during an outage, or else "".
+    `rescue_time` is the time of a rescue that has not been accepted, the present if there may be one, or else "".
     """
 
     classes: Mapping[str, SnapshotClass]

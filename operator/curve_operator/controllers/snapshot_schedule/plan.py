@@ -87,7 +87,10 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     expired = _find_expired(spec, observed, histories, made_room, ages)
     delete, note = _apply_minimum_age([each for each in expired if not observed.predates_rescue(each)], observed, ages)
     if any(map(observed.predates_rescue, expired)):
-        note = "old VolumeSnapshots are kept during an outage, and after a rescue until `kubectl curve rescue --accept`"
+        note = (
+            "old VolumeSnapshots are kept while a CurveCluster is unavailable or cannot be reconciled, and after a "
+            "rescue until `kubectl curve rescue --accept`"
+        )
     problems = [
         *_find_blocking_snapshots(histories, observed, newest),
         *_find_problems(spec, observed, newest, status.last_schedule_time),

@@ -41,6 +41,7 @@ from curve_operator.controllers.snapshot_schedule import contents, defaults, pla
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
     MAX_SELECTOR_BYTES,
     BoundVolume,
+    IsStale,
     ListedSchedule,
     attempt_all,
     get_classes,
@@ -72,11 +73,11 @@ _BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w@-]+\.[0-9a-f]+")
 """The CSI ID of a block volume: version, cluster, pool and number. The pool of a local volume is POOL@NODE."""
 
 
-async def serve(kube: KubeClient, clock: Clock) -> None:
+async def serve(kube: KubeClient, clock: Clock, is_stale: IsStale) -> None:
     """Reconcile all schedules periodically, until cancelled."""
     await repeat(
         "snapshot schedules",
-        lambda: reconcile_all(kube, datetime.fromtimestamp(clock.wall(), UTC)),
+        lambda: reconcile_all(kube, datetime.fromtimestamp(clock.wall(), UTC), is_stale),
         interval=lambda: POLL_SECONDS - clock.wall() % POLL_SECONDS,
         restart_helps=True,
         log=log,
@@ -84,14 +85,14 @@ async def serve(kube: KubeClient, clock: Clock) -> None:
     )
 
 
-async def reconcile_all(kube: KubeClient, now: datetime) -> None:
+async def reconcile_all(kube: KubeClient, now: datetime, is_stale: IsStale | None = None) -> None:
     """Reconcile each schedule once. The failure of one is reported in its status and does not affect the others.
 
     Each namespace has a time limit, so one with very many schedules does not delay the others. The order is random, so
     that the same schedules are not skipped every time.
     """
     schedules = await list_schedules(kube)
-    clusters = await _read_clusters(kube, now)
+    clusters = await _read_clusters(kube, now, is_stale)
     volumes = await list_bound_volumes(kube) if schedules or (clusters and clusters.by_driver) else {}
     wanted = await _find_defaults(kube, clusters, schedules, volumes, now) if clusters else None
     failing = await _create_defaults(kube, wanted, schedules) if wanted else 0
@@ -125,10 +126,10 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     FAILING_SCHEDULES.set(failing)
 
 
-async def _read_clusters(kube: KubeClient, now: datetime) -> defaults.Clusters | None:
+async def _read_clusters(kube: KubeClient, now: datetime, is_stale: IsStale | None) -> defaults.Clusters | None:
     """Return the clusters, or None after a failure, which must not hold up the tenants' own schedules."""
     try:
-        return await defaults.read_clusters(kube, now)
+        return await defaults.read_clusters(kube, now, is_stale)
     except (CurveError, ValidationError) as error:
         log.error("failed to read the clusters; the default schedules wait", error=str(error))
         return None

@@ -28,6 +28,7 @@ from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_operator.api.snapshot_schedule import ScheduleSpec
 from curve_operator.controllers.snapshot_schedule import abandoned, contents
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
+    IsStale,
     attempt_all,
     find_rescue_time,
     get_classes,
@@ -53,11 +54,11 @@ Specs = Mapping[tuple[str, str], ScheduleSpec]
 """The spec of each schedule, by namespace and name."""
 
 
-async def keep_sweeping(kube: KubeClient, clock: Clock) -> None:
+async def keep_sweeping(kube: KubeClient, clock: Clock, is_stale: IsStale) -> None:
     """Periodically expire the snapshots that a schedule has created but none manages any more, until cancelled."""
     await repeat(
         "abandoned snapshots",
-        lambda: sweep(kube, datetime.fromtimestamp(clock.wall(), UTC)),
+        lambda: sweep(kube, datetime.fromtimestamp(clock.wall(), UTC), is_stale),
         interval=SWEEP_SECONDS,
         restart_helps=True,
         log=log,
@@ -65,7 +66,7 @@ async def keep_sweeping(kube: KubeClient, clock: Clock) -> None:
     )
 
 
-async def sweep(kube: KubeClient, now: datetime) -> None:
+async def sweep(kube: KubeClient, now: datetime, is_stale: IsStale | None = None) -> None:
     """Find the snapshots that no schedule manages any more, count their age, and delete those that have expired.
 
     This also deletes the data of backups whose VolumeSnapshot a schedule has deleted. Raises the first error.
@@ -88,7 +89,8 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     # annotations, so read the specs again.
     specs = await _list_specs(kube)
     clusters = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
-    selection.observed = replace(observed, keep_days=_get_keep_days(specs), rescue_time=find_rescue_time(clusters, now))
+    rescue_time = find_rescue_time(clusters, now, is_stale)
+    selection.observed = replace(observed, keep_days=_get_keep_days(specs), rescue_time=rescue_time)
     classes = await _read_classes(kube, selection.class_names)
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes.rules, classes.find_managed(specs), now)
     changes = [partial(patch_content, kube, name, annotations=each) for name, each in planned.annotate.items()]
