@@ -216,7 +216,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
                 raise FailedPrecondition(
                     "cannot attach the volume: its PersistentVolume requires encryption, but the volume has no key",
                     where=volume.path,
-                    todo="If a restore of the metadata has skipped copysets, repeat it with them, because they have "
+                    todo="If the metadata was restored without lost disks, restore a newer backup of it that has "
                     "the key. To encrypt a plain volume, clone it into an encrypted class",
                 )
             _check_properties(volume, request.volume_context)

@@ -26,7 +26,7 @@ from curve_storage.proto.mds_pb2 import KeyUses
         ({}, "", NoBackupStore("there is no store"), "unused"),
         ({}, "", Unavailable("the service is not running"), "unknown"),
         ({}, "", ListKeysReply(unreadable=1), "unknown"),
-        ({}, "copysets were skipped", ListKeysReply(), "unknown"),
+        ({}, "the MDS has no pool", ListKeysReply(), "unknown"),
         ({}, "", ListKeysReply(keys=[{"key": "k1", "metadata_backups": 1}]), "needed"),
         ({}, "", ListKeysReply(keys=[{"key": "k1", "replications": 1}]), "needed"),
         ({"deleted_volumes": 1}, "", ListKeysReply(), "needed"),

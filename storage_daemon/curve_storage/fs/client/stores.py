@@ -131,7 +131,7 @@ class StoreSet:
             raise FailedPrecondition(
                 "cannot read a file: it is encrypted, but the MDS has no key for the file system",
                 where=self.filesystem.name,
-                todo="If a metadata restore has skipped copysets, repeat the restore with all metaservers",
+                todo="If the metadata was restored without lost disks, restore a newer backup of it that has the key",
             )
         return None
 

@@ -250,8 +250,7 @@ class Snapshots:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
-        # If a restore of the metadata went on without some copysets, the volume's records may lack segments or
-        # snapshots.
+        # If the metadata was restored without lost disks, the volume's records may lack segments or snapshots.
         restore_findings.check_nothing_missing(self._tables, "take a snapshot")
         # Only the replication that holds a standby volume may take snapshots of it.
         if holder is None:
