@@ -34,7 +34,8 @@ class FilesystemRescue:
         pools = {pool for pool, _ in copysets}
         async with self._registry.lock:
             for record in list(context.tables.filesystems.values()):
-                # A restore of the metadata marks those that may have a partition there which has left no trace.
+                # After a restore of the metadata, the record may lack a partition in these copysets. The restore
+                # therefore marks all file systems of the pool, and those are fenced too.
                 is_marked = record.rescued_ms and any(pool in pools for pool, _ in record.partitions)
                 if not is_marked and copysets.isdisjoint(record.partitions):
                     continue

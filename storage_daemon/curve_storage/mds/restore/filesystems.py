@@ -99,8 +99,8 @@ def _merge_copysets(
 ) -> tuple[CopysetKey, ...]:
     """Return the copyset of each partition, including the partitions that were added after the backup.
 
-    A gap in the numbers means that the partition's copyset is lost, or has missed it. It keeps its number and
-    is assumed to be in a lost copyset of the same pool. If that is wrong, its requests fail with an error.
+    A gap in the numbers means that the partition's copyset is lost, or that its survivor has missed the partition's
+    creation. The partition is assumed to be in a lost copyset of the same pool. If that is wrong, its requests fail.
     """
     known = dict(enumerate(recorded)) | found
     last = found[max(found)]

@@ -37,6 +37,6 @@ def assess(tables: Tables, silent_pools: Iterable[int]) -> Losses:
     """Return what the inventory may lack. In `silent_pools`, lost disks could have held a whole unknown copyset."""
     gaps = {pool: (pool, UNKNOWN_COPYSET) for pool in silent_pools if pool in tables.pools}
     gaps |= {key[0]: key for key, lost in sorted(tables.lost_copysets.items()) if lost.has_unknown_contents}
-    # A disk stays lost forever, because even an accepted rescue does not bring back what its survivor has missed.
+    # Any past loss counts, because even an accepted rescue does not bring back what its survivor has missed.
     has_lost = tables.lost or tables.lost_copysets or tables.rescuing or tables.rescued_volumes
     return Losses(trusts_absence=not has_lost, gaps=gaps)

@@ -79,9 +79,10 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
 
 
 def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> LeaderReport | ReplicaReport | None:
-    """Return the report with a copyset's members: its leader's, or the newest if a voter was declared lost.
+    """Return the report with a copyset's members: normally its leader's, or None while it has no leader.
 
-    Such a copyset may get a leader only through a rescue, which needs its record. So does one that is being created.
+    The newest replica's report is used if the copyset needs its record in order to get a leader. That is so if a voter
+    was declared lost, which may require a rescue, or if the copyset is still being created.
     """
     if key in monitor.leaders:
         return monitor.leaders[key]

@@ -138,7 +138,8 @@ class SegmentLayout:
         """Return the segments of one index that exist in the copysets. A found one replaces its recorded version."""
         segments = [self._with_birth(each) for each in recorded if each.first_chunk not in self._traces.found]
         segments += [each.record for each in found if not self._is_failed_allocation(each)]
-        # A segment can be unreported because the backup is newer than the disks, which were reverted to snapshots.
+        # A recorded segment that no copyset reports is dropped, as when the disks were reverted to a time before the
+        # backup. If disks are lost, it stays, because they may have had it.
         return [each for each in segments if each.first_chunk in self._reported or not self._losses.trusts_absence]
 
     def _is_unreported(self, segment: SegmentRecord) -> bool:
@@ -151,6 +152,7 @@ class SegmentLayout:
         gap = self._losses.gaps.get(segment.pool)
         if gap is None or gap in self._tables.lost_copysets or gap[1] not in segment.copyset_ids():
             return
+        # It goes first, so that no stored segment names a copyset without a record.
         if (record := LostCopysetRecord(pool=gap[0], id=gap[1])) not in self.puts[:1]:
             self.puts.insert(0, record)
 

@@ -153,7 +153,7 @@ class VolumeRestorer:
         return layout
 
     async def _mark_for_repair(self, entry: EntryRecord, layout: SegmentLayout) -> EntryRecord:
-        """Return a volume, marked for the rescue to allocate and report its chunks if the copysets lack some."""
+        """Return a volume, marked as rescued if the copysets lack some of its chunks. Its repair allocates those."""
         context = self._context
         stored = context.tables.entries.get(entry.id, entry)
         if not (layout.lacks_chunks or stored.needs_repair):

@@ -5,7 +5,8 @@ A volume's *facts* are the copy of its records that a few copysets, its *homes*,
 copysets have reported about it, including those facts. `traces.found` has its segments that lack a trusted record.
 
 The facts take precedence over the backup, even over a later change that the backup has. Nothing can have relied on a
-change that never reached the homes, and an earlier restore of another backup may have continued without it.
+change that never reached the homes, and an earlier restore of another backup may have continued without it. The
+exception is a cluster with lost disks, which may have had that change (see `latest_facts`).
 """
 
 from __future__ import annotations
