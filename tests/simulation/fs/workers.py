@@ -74,12 +74,12 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     write_budget = write_budgets.write_budget
     collect = orphans.collect
 
-    async def count_orphans(session: MaintenanceSession) -> orphans.OrphanReport:
+    async def count_orphans(session: MaintenanceSession, *, dry_run: bool = False) -> orphans.OrphanReport:
         # The full check finds inconsistencies that the scan does not look for.
         async with fsck.open_check(session.metadata, session.stores) as check:
             await session.stores.check_all()
             await check.run()
-        report = await collect(session)
+        report = await collect(session, dry_run=dry_run)
         world.counts["orphans deleted"] += report.objects
         return report
 

@@ -15,7 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.cli.commands import filesystem_partitions
+from curve_storage.cli.commands import filesystem_partitions, filesystem_space
 from curve_storage.cli.main import app
 from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
@@ -28,6 +28,7 @@ from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.maintenance import trash as file_trash
 from curve_storage.fs.maintenance import undelete
+from curve_storage.fs.maintenance.orphans import OrphanReport
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata.ops import trash as trash_ops
 from curve_storage.fs.objectserver import growth
@@ -584,6 +585,28 @@ def test_command_recreates_a_partition_to_which_the_root_still_refers(monkeypatc
     commands: list[Any] = []
     monkeypatch.setattr(filesystem_partitions, "run_on_cluster", lambda _, work: commands.append(work) or [])
     assert not CliRunner().invoke(app, ["fs", "partitions", FILESYSTEM, "--recreate"]).exit_code
+    run(scenario, files=True)
+
+
+@slow
+def test_command_collects_no_orphans_until_the_rescue_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        (command,) = commands
+        with pytest.raises(FailedPrecondition, match="curve rescue --accept"):
+            await command(site.connection)
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        Disk(site.process)  # The collection needs a temporary directory.
+        await command(site.connection)
+
+    def keep_for_the_simulation(_config: object, work: object) -> tuple[int, OrphanReport, int]:
+        commands.append(work)
+        return 0, OrphanReport(names=[]), 0
+
+    commands: list[Any] = []
+    monkeypatch.setattr(filesystem_space, "run_on_cluster", keep_for_the_simulation)
+    assert not CliRunner().invoke(app, ["fs", "gc", FILESYSTEM]).exit_code
     run(scenario, files=True)
 
 

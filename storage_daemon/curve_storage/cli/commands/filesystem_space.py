@@ -19,7 +19,7 @@ from curve_storage.cli.output import Column, Format, show, show_rows, size
 from curve_storage.cli.terminal import console, say
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.errors import InvalidArgument
+from curve_storage.errors import FailedPrecondition, InvalidArgument
 from curve_storage.fs.admin import lifecycle, paths, space
 from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.maintenance.compactor import CompactionTotals, Compactor, chunk_indexes, load_chunk
@@ -27,6 +27,7 @@ from curve_storage.fs.maintenance.policy import DEFAULT_THRESHOLD
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, Slice
 from curve_storage.fs.snapshots import cleanup
+from curve_storage.proto import filesystems_pb2
 from curve_storage.units import parse_size
 
 _RECORD_COLUMNS = (
@@ -100,6 +101,8 @@ def gc(
     from curve_storage.fs.maintenance import orphans
 
     async def work(cluster: Cluster) -> tuple[int, orphans.OrphanReport, int]:
+        if not dry_run:
+            await _require_accepted_rescue(cluster, name)
         async with open_session(cluster, name) as session:
             deleted = 0
             if not dry_run:
@@ -162,3 +165,13 @@ def _record_fields(ino: int, seq: int, file_slice: Slice) -> dict[str, Any]:
         "version": objects.compaction if objects else 0,
         "objects": objects.names(ino, file_slice.length) if objects else [],
     }
+
+
+async def _require_accepted_rescue(cluster: Cluster, name: str) -> None:
+    """Raise FailedPrecondition if the file system has had a rescue that is not accepted yet."""
+    if (await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name=name), timeout=30)).rescued_ms:
+        raise FailedPrecondition(
+            "cannot delete orphaned objects: they may be the contents of files that a rescue has lost",
+            where=f"file system {name}",
+            todo="Check the files, run `curve rescue --accept`, and try again",
+        )
