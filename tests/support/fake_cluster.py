@@ -44,13 +44,20 @@ LONG_AGO = "2020-01-01T00:00:00Z"
 COPYSETS = 24
 PROGRAM = """
 import sys
+from contextlib import suppress
 from curve_operator import main
 from curve_operator.model.settings import ClusterSettings
 host = sys.argv.pop(1)
 ClusterSettings.mds_host = lambda self, index: host
+with suppress(ImportError):
+    from curve_operator.controllers.cluster import earlier_data
+    earlier_data.read_surveys = lambda settings, observed: None
 main.main()
 """
-"""A script that runs the operator with the fake MDS's address instead of cluster DNS."""
+"""A script that runs the operator with the fake MDS's address instead of cluster DNS.
+
+It omits the Jobs that look for earlier data, which the fake kubelets cannot run. The previous build may not have them.
+"""
 
 
 class FakeMds:
