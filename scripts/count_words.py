@@ -20,7 +20,7 @@ def count_words(text: str) -> int:
 
 
 def main() -> None:
-    """Print the counts and their total."""
+    """Print the numbers of hand-written words in the documentation, and their total."""
     counts: Counter[str] = Counter()
     if names := sys.argv[1:]:
         for name in names:

@@ -73,7 +73,7 @@ class NodeLiveness:
         self._mount_last_seen = {mount: min(now, seen + seconds) for mount, seen in self._mount_last_seen.items()}
 
     def record_contact(self, node: str, sender: int | str) -> int:
-        """Record a sign of life from a mount or session of a node.
+        """Record that a mount or session of a node has contacted the MDS.
 
         Return the milliseconds after which `sender` should repeat it if it is the node's heartbeat, and otherwise 0.
         """
