@@ -1522,7 +1522,7 @@ spec:
                 description: Time of the last successful metadata backup
                 type: string
               rescueTime:
-                description: Time of a rescue that has not been accepted. Schedules keep all older snapshots
+                description: Since when a rescue has awaited its acceptance. No scheduled snapshot expires meanwhile
                 type: string
               mdsLeader:
                 type: string

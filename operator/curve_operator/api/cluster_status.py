@@ -161,7 +161,8 @@ class ClusterStatus(ApiModel):
     feature_level: int = Field(default=0, description="Feature level that the MDS last reported, or 0 if unknown")
     last_backup: str = Field(default="", description="Time of the last successful metadata backup")
     rescue_time: str = Field(
-        default="", description="Time of a rescue that has not been accepted. Schedules keep all older snapshots"
+        default="",
+        description="Since when a rescue has awaited its acceptance. No scheduled snapshot expires meanwhile",
     )
     mds_leader: str = ""
     version: str = ""

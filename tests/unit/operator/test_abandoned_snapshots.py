@@ -15,7 +15,7 @@ import pytest
 
 from curve_kube.objects.custom import CurveCluster, CurveSnapshotSchedule
 from curve_kube.objects.decoding import MalformedObject, from_json, from_manifest, require_complete
-from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator.controllers.snapshot_schedule import abandoned, kube_objects, plan, reconcile, retention, sweeps
 from curve_operator.controllers.snapshot_schedule import contents as snapshot_contents
@@ -54,6 +54,7 @@ class Kubernetes:
         volume = {"metadata": {"name": "pv"}, "spec": {"csi": {"volumeHandle": "h"}}, "status": {"phase": "Bound"}}
         self.schedules = [self.schedule]
         self.cluster_status: dict[str, str] = {}
+        self.listed_classes: list[dict[str, Any]] = []
         self.objects: dict[str, dict[str, Any]] = {CONTENT: {}, SNAPSHOT: {}, "PersistentVolume": {"pv": volume}}
         self.data: set[str] = set()
         self.first = self.take()
@@ -107,7 +108,12 @@ class Kubernetes:
         if kind is CurveSnapshotSchedule:
             manifests = self.schedules
         elif kind is CurveCluster:
-            manifests = [{"metadata": {"name": "curve"}, "status": self.cluster_status}]
+            manifests = [
+                {"metadata": {"name": "curve", "namespace": "first"}, "status": self.cluster_status},
+                {"metadata": {"name": "curve", "namespace": "second"}},
+            ]
+        elif kind is VolumeSnapshotClass:
+            manifests = self.listed_classes
         elif kind is PersistentVolumeClaim:
             manifests = [{"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}]
         elif kind.resource.kind == self.broken:
@@ -170,8 +176,8 @@ async def test_backups_of_a_deleted_namespace_stay_for_their_days_and_then_expir
     assert not await site.run(1) and not site.objects[CONTENT]
 
 
-@pytest.mark.parametrize("status", [{"rescueTime": "2027-01-31T00:00:00Z"}, {"health": "Unavailable"}])
-async def test_abandoned_backup_from_before_a_rescue_stays_until_that_is_accepted(status: dict[str, str]) -> None:
+@pytest.mark.parametrize("status", [{"rescueTime": "2026-01-31T00:00:00Z"}, {"health": "Unavailable"}])
+async def test_abandoned_backup_stays_until_a_rescue_is_accepted(status: dict[str, str]) -> None:
     site = Kubernetes()
     site.delete_namespace()
     assert await site.run(29)
@@ -179,6 +185,16 @@ async def test_abandoned_backup_from_before_a_rescue_stays_until_that_is_accepte
     assert await site.run(5)
     site.cluster_status = {}
     assert not await site.run(1)
+
+
+@pytest.mark.parametrize(("owner", "stays"), [("first/curve", True), ("second/curve", False), ("deleted/curve", True)])
+async def test_abandoned_backup_expires_despite_the_outage_of_another_cluster(owner: str, stays: bool) -> None:
+    site = Kubernetes()
+    metadata = {"name": "backup", "annotations": {"operator.curve.io/default-for": owner}}
+    site.listed_classes = [{"metadata": metadata, "driver": "block"}]
+    site.cluster_status = {"health": "Unavailable"}
+    site.delete_namespace()
+    assert bool(await site.run(31)) == stays
 
 
 async def test_abandoned_backup_stays_while_the_status_may_have_missed_a_rescue() -> None:

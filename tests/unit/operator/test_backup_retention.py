@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from aiohttp import test_utils, web
@@ -11,7 +12,8 @@ from aiohttp import test_utils, web
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
 from curve_operator.controllers.snapshot_schedule import contents as snapshot_contents
-from curve_operator.controllers.snapshot_schedule import kube_objects, reconcile, retention
+from curve_operator.controllers.snapshot_schedule import holds, kube_objects, reconcile, retention
+from curve_storage.errors import FailedPrecondition
 from tests.support.chart_objects import rendered
 from tests.support.kube_objects import decoded
 from tests.support.service_account import without_tls
@@ -43,7 +45,7 @@ def classes() -> dict[str, Any]:
 
 
 async def reconciled(
-    class_name: str, day: int, replies: dict[str, Any], is_stale: kube_objects.IsStale | None = None
+    class_name: str, day: int, replies: dict[str, Any], is_stale: holds.IsStale | None = None
 ) -> list[tuple[tuple[str, str], Any]]:
     """Reconcile a daily schedule that last ran on day 2, and return the method, name and body of each change."""
     schedule = {
@@ -117,24 +119,73 @@ async def test_young_backup_stays_whatever_the_schedule_says(classes: dict[str, 
     assert [change for change, _ in changes] == [("PATCH", "status")]
 
 
+def cluster(namespace: str, **status: str) -> dict[str, Any]:
+    return {"metadata": {"name": "curve", "namespace": namespace}, "status": status}
+
+
 @pytest.mark.parametrize(
-    ("status", "is_kept"),
+    ("status", "cause"),
     [
-        ({"rescueTime": "2026-12-02T00:00:00Z"}, True),
-        ({"rescueTime": "2026-11-30T00:00:00Z"}, False),
-        ({"health": "Unavailable"}, True),
-        ({"health": "Degraded"}, False),
+        ({"rescueTime": "2026-12-02T00:00:00Z"}, "rescue --accept"),
+        # A further rescue may have followed the backup without the operator noticing.
+        ({"rescueTime": "2026-11-30T00:00:00Z"}, "rescue --accept"),
+        ({"health": "Unavailable"}, "curve/curve is unavailable"),
+        ({"health": "Degraded"}, ""),
     ],
 )
-async def test_backup_from_before_a_rescue_stays_until_that_is_accepted(
-    classes: dict[str, Any], status: dict[str, str], is_kept: bool
+async def test_backup_stays_until_a_rescue_is_accepted(
+    classes: dict[str, Any], status: dict[str, str], cause: str
 ) -> None:
     replies = {
         **classes,
-        "curveclusters": {"items": [{"metadata": {"name": "curve"}, "status": status}]},
+        "curveclusters": {"items": [cluster("curve", **status)]},
         "volumesnapshots": {"items": [backup(1, "curve-backup"), backup(2, "curve-backup", "2027-01-02T00:00:00Z")]},
     }
-    assert (DELETE not in dict(await reconciled("curve-backup", 2, replies))) == is_kept
+    changes = dict(await reconciled("curve-backup", 2, replies))
+    assert (DELETE not in changes) == bool(cause)
+    # This schedule has a problem too, which must not hide the pause.
+    reported = changes["PATCH", "status"]["status"]
+    assert reported["phase"] == "Failing" and cause in reported["message"]
+
+
+@pytest.mark.parametrize("name", ["curve-backup", "curve-fs-snapshot"])
+@pytest.mark.parametrize(
+    "status", [{"rescueTime": "2026-12-02T00:00:00Z"}, {"health": "Unavailable"}, {"phase": "Failed"}]
+)
+@pytest.mark.parametrize(
+    ("namespace", "is_annotated", "is_kept"), [("curve", True, True), ("other", True, False), ("other", False, True)]
+)
+async def test_cluster_pauses_only_the_schedules_that_may_be_its_own(
+    classes: dict[str, Any], name: str, status: dict[str, str], namespace: str, is_annotated: bool, is_kept: bool
+) -> None:
+    clusters = {each: cluster(each) for each in ("curve", "other")} | {namespace: cluster(namespace, **status)}
+    replies = {
+        **classes,
+        "volumesnapshotclasses": {"items": [*classes.values()] if is_annotated else []},
+        "curveclusters": {"items": [*clusters.values()]},
+        "volumesnapshots": {"items": [backup(1, name), backup(2, name)]},
+    }
+    changes = dict(await reconciled(name, 2, replies, lambda each: each.status.get("phase") == "Failed"))
+    assert (DELETE not in changes) == is_kept
+    assert (f"CurveCluster {namespace}/curve" in changes["PATCH", "status"]["status"]["message"]) == is_kept
+
+
+async def test_refused_snapshot_does_not_hide_the_pause(classes: dict[str, Any]) -> None:
+    claim = {"metadata": {"name": "db"}, "spec": {"volumeName": "db"}, "status": {"phase": "Bound"}}
+    replies = {
+        **classes,
+        "curveclusters": {"items": [cluster("curve", rescueTime="2026-12-02T00:00:00Z")]},
+        "persistentvolumeclaims": {"items": [claim]},
+    }
+    with patch.object(reconcile, "_create", side_effect=FailedPrecondition("exceeded quota")):
+        message = dict(await reconciled("curve-backup", 3, replies))["PATCH", "status"]["status"]["message"]
+    assert "rescue --accept" in message and "exceeded quota" in message
+
+
+def test_message_of_a_schedule_is_outdated_once_its_hold_has_ended() -> None:
+    message = holds.UNKNOWN.otherwise
+    assert holds.Holds({"block": ""}).has_ended(message)
+    assert not holds.UNKNOWN.has_ended(message) and not holds.NONE.has_ended("")
 
 
 @pytest.mark.parametrize("is_stale", [True, False])

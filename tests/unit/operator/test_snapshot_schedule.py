@@ -239,7 +239,7 @@ class Site:
         self.now = at(night(1))
         self.pvcs = {"data": "good"}
         self.items: dict[str, Any] = {}
-        self._classes = {"c": SnapshotClass(minimum_days, local=not minimum_days)}
+        self.classes = {"c": SnapshotClass(minimum_days, local=not minimum_days)}
         metadata = {"name": "hourly", "namespace": "shop", "creationTimestamp": night(1), "annotations": {}}
         self.resource = {"metadata": metadata, "spec": {"schedule": "@hourly", "keep": 4, **spec}, "status": {}}
 
@@ -252,7 +252,7 @@ class Site:
         snapshots = [parse_snapshot(from_manifest(VolumeSnapshot, each)) for each in self.items.values()]
         return plan.plan_schedule(
             from_manifest(CurveSnapshotSchedule, self.resource),
-            Observed(self._classes, claims, snapshots, self.pvcs.values()),
+            Observed(self.classes, claims, snapshots, self.pvcs.values()),
             self.now,
         )
 
@@ -288,6 +288,15 @@ def test_recreated_claim_does_not_displace_its_predecessor_whose_history_expires
     site.pvcs = {"data": "empty"}
     assert site.run(48) == {"good": 4, "empty": 5} and site.status["deletedClaims"] == 1
     assert site.run(1) == {"empty": 5}
+
+
+def test_schedule_continues_to_run_during_a_hold_and_catches_up_on_expiry_afterwards() -> None:
+    site = Site()
+    site.classes["c"] = SnapshotClass(local=True, hold="expiry is paused")
+    assert site.run(10) == {"good": 10}
+    assert (site.status["phase"], site.status["message"]) == ("Active", "expiry is paused")
+    site.classes["c"] = SnapshotClass(local=True)
+    assert site.run(1) == {"good": 5} and not site.status["message"]
 
 
 def test_age_of_a_deleted_claim_counts_from_its_last_deletion() -> None:

@@ -83,21 +83,7 @@ def test_time_of_a_rescue_is_kept_until_the_mds_reports_its_acceptance(world: An
         world.now += timedelta(minutes=1)
         world.step()
         times.append(world.status().rescue_time)
-    # A further rescue may have happened while the MDS was unreachable.
-    assert "" == times[0] == times[4] < times[1] == times[2] < times[3]
-
-
-def test_time_of_a_rescue_moves_to_the_end_of_a_further_outage(world: Any) -> None:
-    world.settle()
-    world.register(pool=True)
-    rescued = replace(world.mds, rescued=True)
-    times = []
-    for mds in (rescued, replace(rescued, health="unavailable"), rescued, rescued):
-        world.mds = mds
-        world.now += timedelta(minutes=1)
-        world.step()
-        times.append(world.status().rescue_time)
-    assert times[0] == times[1] < times[2] == times[3]
+    assert "" == times[0] == times[4] < times[1] == times[2] == times[3]
 
 
 def test_missing_etcd_or_mds_member_degrades_cluster(world: Any) -> None:

@@ -120,7 +120,7 @@ def build_status(
         meta_pool_created=meta_pool_created,
         feature_level=mds.level or before.feature_level,
         last_backup=last_success(settings, observed),
-        rescue_time=_rescue_time(observed, health, now),
+        rescue_time=_rescue_time(observed, now),
         mds_leader=mds.leader,
         version=", ".join(mds.versions) or before.version,
         versions=list(mds.versions),
@@ -148,16 +148,12 @@ def _etcd_members_to_report(context: PlanContext) -> MemberList:
     return context.membership
 
 
-def _rescue_time(observed: ObservedCluster, health: str, now: datetime) -> str:
-    """Return when the latest rescue that awaits its acceptance was first seen, or "" if there is none."""
-    before = observed.status
+def _rescue_time(observed: ObservedCluster, now: datetime) -> str:
+    """Return since when a rescue has been seen to await its acceptance, or "" if none does."""
+    before = observed.status.rescue_time
     if not observed.mds.known:
-        return before.rescue_time
-    if not observed.mds.rescued:
-        return ""
-    # The MDS reports several rescues as one, and a further one may have ended this outage.
-    has_outage_ended = before.health == "Unavailable" and health != "Unavailable"
-    return now.strftime("%Y-%m-%dT%H:%M:%SZ") if has_outage_ended or not before.rescue_time else before.rescue_time
+        return before
+    return (before or now.strftime("%Y-%m-%dT%H:%M:%SZ")) if observed.mds.rescued else ""
 
 
 def _etcd_outage(context: PlanContext, membership: MemberList) -> EtcdOutage | None:

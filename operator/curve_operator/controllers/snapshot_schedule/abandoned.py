@@ -60,17 +60,11 @@ class Observed:
         schedule_names: For the UID of every VolumeSnapshot, the schedule that its label names, or "" without a label.
         keep_days: The `keepDeletedDays` of the schedules by namespace and name.
         bound: The handles of the PersistentVolumes that have a PVC.
-        rescue_time: The time of a rescue that has not been accepted, the present if there may be one, or else "".
     """
 
     schedule_names: Mapping[str, str]
     keep_days: Mapping[tuple[str, str], int]
     bound: Collection[str]
-    rescue_time: str = ""
-
-    def predates_rescue(self, content: Content) -> bool:
-        """Return whether a snapshot must not expire, because it may be the last copy of what a rescue has lost."""
-        return content.ready and bool(self.rescue_time) and content.created <= self.rescue_time
 
     def has_volume_snapshot(self, content: Content) -> bool:
         # `content.uid` is the UID of the content's VolumeSnapshot.
@@ -165,7 +159,7 @@ def plan_sweep(
             minimum_days = classes[content.class_name].minimum_days
             is_due = days >= max(minimum_days, _find_days_to_keep(selection, content, keep_days))
             is_expired = is_due or _is_expired_by_schedule(content, minimum_days, ages)
-            if is_expired and not selection.observed.predates_rescue(content):
+            if is_expired and not (content.ready and classes[content.class_name].hold):
                 result.expired.append(content)
         if keep != content.keep:
             result.annotate.setdefault(content.name, {})[ANNOTATION_KEEP] = keep or None

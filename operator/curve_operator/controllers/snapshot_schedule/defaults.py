@@ -31,11 +31,10 @@ from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.backup import DefaultSchedule
 from curve_operator.api.snapshot_schedule import ScheduleSpec
+from curve_operator.controllers.snapshot_schedule.holds import NONE, Holds, IsStale, find_holds
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
     BoundVolume,
-    IsStale,
     ListedSchedule,
-    find_rescue_time,
     summarize_schedule,
 )
 from curve_operator.controllers.snapshot_schedule.observed import LABEL_SCHEDULE
@@ -66,14 +65,11 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Clusters:
-    """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class.
-
-    `rescue_time` is the result of `find_rescue_time`.
-    """
+    """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class."""
 
     by_driver: dict[str, Cluster] = field(default_factory=dict)
     backup_drivers: dict[str, list[str]] = field(default_factory=dict)
-    rescue_time: str = ""
+    holds: Holds = NONE
 
 
 @dataclass(frozen=True)
@@ -89,13 +85,13 @@ class Defaults:
     volumes: dict[tuple[str, str], set[str]] = field(default_factory=dict)
 
 
-async def read_clusters(kube: KubeClient, now: datetime, is_stale: IsStale | None) -> Clusters:
+async def read_clusters(kube: KubeClient, is_stale: IsStale | None) -> Clusters:
     """Return the clusters that a backup class names in its annotation."""
     # The lists are strict, because the default schedules of a cluster that is missing from the result are deleted.
     listed = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
     targets = {f"{each.namespace}/{each.name}": each.spec.get("backup") for each in listed}
     classes = {each.name: each async for each in kube.list(VolumeSnapshotClass, strict=True, missing_ok=True)}
-    result = Clusters(rescue_time=find_rescue_time(listed, now, is_stale))
+    result = Clusters(holds=find_holds(listed, classes, is_stale))
     for name, item in sorted(classes.items()):
         if item.parameters.get("type") != "backup":
             continue

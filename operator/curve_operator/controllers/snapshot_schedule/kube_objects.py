@@ -13,15 +13,15 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
 
 from curve_kube.client import KubeClient
-from curve_kube.objects.custom import CurveCluster, CurveSnapshotSchedule
+from curve_kube.objects.custom import CurveSnapshotSchedule
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.snapshots import VolumeSnapshotClass, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolume
 from curve_operator import names
 from curve_operator.controllers.snapshot_schedule import retention
+from curve_operator.controllers.snapshot_schedule.holds import Holds
 from curve_operator.controllers.snapshot_schedule.observed import SnapshotClass
 from curve_operator.schedule_coverage import is_default_schedule
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
@@ -110,7 +110,7 @@ async def get_classes(kube: KubeClient, name: str) -> ScheduleClasses:
     return ScheduleClasses({name: snapshot_class}, missing_companion=other)
 
 
-def parse_class(snapshot_class: VolumeSnapshotClass) -> SnapshotClass:
+def parse_class(snapshot_class: VolumeSnapshotClass, holds: Holds) -> SnapshotClass:
     """Summarize a VolumeSnapshotClass. Raises InvalidArgument if its minimum age is not a number."""
     annotations = snapshot_class.metadata.annotations
     delete_expired = annotations.get(ANNOTATION_DELETE_EXPIRED) == "true"
@@ -122,7 +122,8 @@ def parse_class(snapshot_class: VolumeSnapshotClass) -> SnapshotClass:
             todo="Set it to a whole number of days",
         )
     is_local = snapshot_class.parameters.get("type") != "backup"
-    return SnapshotClass(int(days), is_local, delete_expired, snapshot_class.deletion_policy == "Retain")
+    is_retained = snapshot_class.deletion_policy == "Retain"
+    return SnapshotClass(int(days), is_local, delete_expired, is_retained, holds.get(snapshot_class.driver))
 
 
 async def patch_content(kube: KubeClient, name: str, **metadata: Mapping[str, str | None]) -> None:
@@ -139,17 +140,3 @@ async def attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> Curve
         except CurveError as error:
             errors.append(error)
     return errors[0] if errors else None
-
-
-IsStale = Callable[[CurveCluster], bool]
-"""Returns whether a cluster's status may be too old to show a rescue."""
-
-
-def find_rescue_time(clusters: Sequence[CurveCluster], now: datetime, is_stale: IsStale | None) -> str:
-    """Return the time up to which snapshots must not expire because of a rescue that is not accepted, or ""."""
-    # A rescue ends an outage, and new snapshots can become ready before the status shows either.
-    if any(each.status.get("health") == "Unavailable" for each in clusters):
-        return retention.timestamp(now)
-    if is_stale and any(map(is_stale, clusters)):
-        return retention.timestamp(now)
-    return max((str(each.status.get("rescueTime", "")) for each in clusters), default="")

@@ -20,12 +20,14 @@ class SnapshotClass:
         local: Whether its snapshots are stored with their volume.
         delete_expired: Whether expiry deletes the data despite the policy Retain.
         retained: Whether its policy is Retain, so that the data outlives a VolumeSnapshot.
+        hold: Why none of its ready snapshots may expire at present, or "". See `holds`.
     """
 
     minimum_days: int = 0
     local: bool = False
     delete_expired: bool = False
     retained: bool = False
+    hold: str = ""
 
 
 @dataclass(frozen=True, order=True)
@@ -50,8 +52,6 @@ class Observed:
 
     `bound` names the PersistentVolumes whose snapshots do not count as those of a deleted PVC. For a default schedule,
     these are the ones that it covers, and otherwise all that have a PVC.
-
-    `rescue_time` is the time of a rescue that has not been accepted, the present if there may be one, or else "".
     """
 
     classes: Mapping[str, SnapshotClass]
@@ -59,8 +59,8 @@ class Observed:
     snapshots: Sequence[ScheduledSnapshot]
     bound: Collection[str]
     is_default: bool = False
-    rescue_time: str = ""
 
-    def predates_rescue(self, snapshot: ScheduledSnapshot) -> bool:
-        """Return whether a snapshot must not expire, because it may be the last copy of what a rescue has lost."""
-        return snapshot.ready and bool(self.rescue_time) and snapshot.created <= self.rescue_time
+    def join_with_holds(self, problems: Sequence[str]) -> str:
+        """Return the message of a schedule that has these problems, preceded by any reason why nothing expires."""
+        holds = dict.fromkeys(each.hold for each in self.classes.values() if each.hold)
+        return "; ".join([*holds, *problems])

@@ -81,23 +81,19 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
 
     status, create = _plan_run(resource, status, observed, newest, due=due, ages=ages)
-    frozen = {each.volume for each in observed.snapshots if observed.predates_rescue(each)}
-    local = (each for each in newest if observed.classes[each.class_name].local and each.volume not in frozen)
+    held = {name for name, each in observed.classes.items() if each.hold}
+    local = (each for each in newest if observed.classes[each.class_name].local and each.class_name not in held)
     made_room = {each.name: room for each in local if (room := retention.make_room(histories[each.volume], ages))}
     expired = _find_expired(spec, observed, histories, made_room, ages)
-    delete, note = _apply_minimum_age([each for each in expired if not observed.predates_rescue(each)], observed, ages)
-    if any(map(observed.predates_rescue, expired)):
-        note = (
-            "old VolumeSnapshots are kept while a CurveCluster is unavailable or cannot be reconciled, and after a "
-            "rescue until `kubectl curve rescue --accept`"
-        )
+    expired = [each for each in expired if not (each.ready and each.class_name in held)]
+    delete, note = _apply_minimum_age(expired, observed, ages)
     problems = [
         *_find_blocking_snapshots(histories, observed, newest),
         *_find_problems(spec, observed, newest, status.last_schedule_time),
     ]
     summary = {
         "phase": "Failing" if problems else "Active",
-        "message": "; ".join(problems[:3]) or note,
+        "message": observed.join_with_holds(problems[:3]) or note,
         "next_schedule_time": timestamp(following),
         "ages_restart_time": last_jump or None,
         "deleted_claims": sum(volume not in observed.bound for volume in histories),

@@ -22,7 +22,6 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -38,10 +37,10 @@ from curve_operator import names
 from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, ScheduleSpec, ScheduleStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.snapshot_schedule import contents, defaults, plan, retention
+from curve_operator.controllers.snapshot_schedule.holds import NONE, UNKNOWN, Holds, IsStale
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
     MAX_SELECTOR_BYTES,
     BoundVolume,
-    IsStale,
     ListedSchedule,
     attempt_all,
     get_classes,
@@ -92,12 +91,12 @@ async def reconcile_all(kube: KubeClient, now: datetime, is_stale: IsStale | Non
     that the same schedules are not skipped every time.
     """
     schedules = await list_schedules(kube)
-    clusters = await _read_clusters(kube, now, is_stale)
+    clusters = await _read_clusters(kube, is_stale)
     volumes = await list_bound_volumes(kube) if schedules or (clusters and clusters.by_driver) else {}
     wanted = await _find_defaults(kube, clusters, schedules, volumes, now) if clusters else None
     failing = await _create_defaults(kube, wanted, schedules) if wanted else 0
     # A cluster that cannot be read may have been rescued.
-    rescue_time = clusters.rescue_time if clusters else retention.timestamp(now)
+    holds = clusters.holds if clusters else UNKNOWN
     default_snapshots = 0
     spent: dict[str, float] = defaultdict(float)
     for schedule in random.sample(schedules, len(schedules)):
@@ -110,11 +109,11 @@ async def reconcile_all(kube: KubeClient, now: datetime, is_stale: IsStale | Non
             continue
         try:
             if wanted and schedule.is_default:
-                status = await _reconcile_default(kube, schedule, wanted, volumes, now, rescue_time)
+                status = await _reconcile_default(kube, schedule, wanted, volumes, now, holds)
                 if status.last_schedule_time != resource.status.get("lastScheduleTime"):
                     default_snapshots += status.claims
             else:
-                status = await _reconcile(kube, schedule, volumes, now, rescue_time)
+                status = await _reconcile(kube, schedule, volumes, now, holds)
                 await _publish(kube, resource, status, now)
             failing += status.phase == "Failing"
         # A resource in any namespace must not be able to stop the operator.
@@ -126,10 +125,10 @@ async def reconcile_all(kube: KubeClient, now: datetime, is_stale: IsStale | Non
     FAILING_SCHEDULES.set(failing)
 
 
-async def _read_clusters(kube: KubeClient, now: datetime, is_stale: IsStale | None) -> defaults.Clusters | None:
+async def _read_clusters(kube: KubeClient, is_stale: IsStale | None) -> defaults.Clusters | None:
     """Return the clusters, or None after a failure, which must not hold up the tenants' own schedules."""
     try:
-        return await defaults.read_clusters(kube, now, is_stale)
+        return await defaults.read_clusters(kube, is_stale)
     except (CurveError, ValidationError) as error:
         log.error("failed to read the clusters; the default schedules wait", error=str(error))
         return None
@@ -169,7 +168,7 @@ async def _reconcile_default(
     wanted: defaults.Defaults,
     volumes: Mapping[str, BoundVolume],
     now: datetime,
-    rescue_time: str,
+    holds: Holds,
 ) -> ScheduleStatus:
     """Reconcile a default schedule and return its status, or delete it if it is no longer needed."""
     namespace, name = schedule.resource.namespace, schedule.resource.name
@@ -177,10 +176,9 @@ async def _reconcile_default(
         schedule = await defaults.enforce_spec(kube, schedule, spec)
         covered = wanted.volumes.get((namespace, name), ())
         # Every namespace has such a schedule, so one that has nothing to do must not cost any requests.
-        if plan.is_idle(schedule.resource, len(covered), now):
-            status = read_status(ScheduleStatus, schedule.resource.status)
-        else:
-            status = await _reconcile(kube, schedule, {each: volumes[each] for each in covered}, now, rescue_time)
+        status = read_status(ScheduleStatus, schedule.resource.status)
+        if not plan.is_idle(schedule.resource, len(covered), now) or holds.has_ended(status.message):
+            status = await _reconcile(kube, schedule, {each: volumes[each] for each in covered}, now, holds)
             await _publish(kube, schedule.resource, status, now)
         # Without PVCs, it still has to expire their VolumeSnapshots.
         if covered or status.deleted_claims or status.phase != "Active":
@@ -191,7 +189,7 @@ async def _reconcile_default(
 
 
 async def _reconcile(
-    kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime, rescue_time: str = ""
+    kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime, holds: Holds = NONE
 ) -> ScheduleStatus:
     """Create and expire the VolumeSnapshots of one schedule, and return its new status.
 
@@ -209,7 +207,7 @@ async def _reconcile(
             )
         spec = ScheduleSpec.model_validate(resource.spec)
         classes = await get_classes(kube, spec.volume_snapshot_class_name)
-        observed = replace(await _observe(kube, schedule, spec, classes.found, volumes), rescue_time=rescue_time)
+        observed = await _observe(kube, schedule, spec, classes.found, volumes, holds)
         planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
     except CurveError as error:
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
@@ -240,13 +238,14 @@ async def _reconcile(
     if creation_error:
         status = status.model_copy(update=before.model_dump(include={"last_schedule_time", "started_request"}))
     if failure := creation_error or upkeep_error:
-        return status.model_copy(update={"phase": "Failing", "message": str(failure)})
+        # A hold may be the reason why a ResourceQuota is exhausted.
+        return status.model_copy(update={"phase": "Failing", "message": observed.join_with_holds([str(failure)])})
     if (missing := classes.missing_companion) and status.phase == "Active":
         message = (
             f"the VolumeSnapshotClass {missing} does not exist, so the PVCs of its driver are skipped. Create it, or "
             f"remove the annotation {names.ANNOTATION_COMPANION} from {spec.volume_snapshot_class_name}"
         )
-        return status.model_copy(update={"phase": "Failing", "message": message})
+        return status.model_copy(update={"phase": "Failing", "message": observed.join_with_holds([message])})
     return status
 
 
@@ -269,6 +268,7 @@ async def _observe(
     spec: ScheduleSpec,
     classes: Mapping[str, VolumeSnapshotClass],
     volumes: Mapping[str, BoundVolume],
+    holds: Holds,
 ) -> Observed:
     """Read and summarize the PVCs and VolumeSnapshots of a schedule."""
     schedule = listed.resource
@@ -289,7 +289,7 @@ async def _observe(
     async for item in kube.list(VolumeSnapshot, schedule.namespace, labels=selector, strict=True):
         if snapshot := retention.parse_snapshot(item):
             snapshots.append(snapshot)
-    parsed = {each: parse_class(classes[each]) for each in by_driver.values()}
+    parsed = {each: parse_class(classes[each], holds) for each in by_driver.values()}
     return Observed(parsed, claims, snapshots, volumes, listed.is_default)
 
 

@@ -24,13 +24,12 @@ from functools import partial
 
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveCluster
-from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent
 from curve_operator.api.snapshot_schedule import ScheduleSpec
 from curve_operator.controllers.snapshot_schedule import abandoned, contents
+from curve_operator.controllers.snapshot_schedule.holds import Holds, IsStale, find_holds
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
-    IsStale,
     attempt_all,
-    find_rescue_time,
     get_classes,
     list_bound_volumes,
     list_schedules,
@@ -88,10 +87,8 @@ async def sweep(kube: KubeClient, now: datetime, is_stale: IsStale | None = None
     # That list can take long. If keepDeletedDays was raised meanwhile, the old value would overwrite the new one in the
     # annotations, so read the specs again.
     specs = await _list_specs(kube)
-    clusters = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
-    rescue_time = find_rescue_time(clusters, now, is_stale)
-    selection.observed = replace(observed, keep_days=_get_keep_days(specs), rescue_time=rescue_time)
-    classes = await _read_classes(kube, selection.class_names)
+    selection.observed = replace(observed, keep_days=_get_keep_days(specs))
+    classes = await _read_classes(kube, selection.class_names, await _read_holds(kube, is_stale))
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes.rules, classes.find_managed(specs), now)
     changes = [partial(patch_content, kube, name, annotations=each) for name, each in planned.annotate.items()]
     # `each.uid` is the UID of the content's VolumeSnapshot, so the test tells whether that still exists.
@@ -135,13 +132,19 @@ class _Classes:
         }
 
 
-async def _read_classes(kube: KubeClient, class_names: Iterable[str]) -> _Classes:
+async def _read_holds(kube: KubeClient, is_stale: IsStale | None) -> Holds:
+    classes = {each.name: each async for each in kube.list(VolumeSnapshotClass, strict=True)}
+    clusters = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
+    return find_holds(clusters, classes, is_stale)
+
+
+async def _read_classes(kube: KubeClient, class_names: Iterable[str], holds: Holds) -> _Classes:
     result = _Classes()
     for name in class_names:
         # A class that is missing or invalid is left out, so its snapshots are kept.
         with suppress(NotFound, InvalidArgument):
             classes = await get_classes(kube, name)
-            result.rules[name] = parse_class(classes.found[name])
+            result.rules[name] = parse_class(classes.found[name], holds)
             result.with_companion[name] = list(classes.found)
             if classes.missing_companion:
                 result.with_companion[name].append(classes.missing_companion)
