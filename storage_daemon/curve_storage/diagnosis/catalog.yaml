@@ -305,7 +305,6 @@ data_rescued:
   summary: Data was rescued from a minority of its replicas, and may lack its last writes.
   remedy: >-
     Let the applications check their data, and run `curve fs fsck` on each file system, or restore a backup.
-    Recover the shared PVCs and files that you need from the trash, where overdue ones are purged on acceptance.
     Then run `curve rescue --accept`.
   runbook: CurveDataRescued
 data_lost:

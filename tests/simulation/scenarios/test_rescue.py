@@ -594,10 +594,10 @@ def test_command_collects_no_orphans_until_the_rescue_is_accepted(monkeypatch: p
         await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
         await site.rescue_after(partial(asyncio.sleep, 0))
         (command,) = commands
+        Disk(site.process)  # The collection needs a temporary directory.
         with pytest.raises(FailedPrecondition, match="curve rescue --accept"):
             await command(site.connection)
         await site.call(site.mds.topology.AcceptRescue, pb.Empty())
-        Disk(site.process)  # The collection needs a temporary directory.
         await command(site.connection)
 
     def keep_for_the_simulation(_config: object, work: object) -> tuple[int, OrphanReport, int]:
@@ -968,7 +968,9 @@ def test_shared_pvc_that_is_back_in_the_trash_after_a_rescue_is_kept(monkeypatch
         await asyncio.sleep(20)
         assert await list_trash() == ["pvc"]
         await site.call(site.mds.topology.AcceptRescue, pb.Empty())
-        await asyncio.sleep(10)
+        await asyncio.sleep(8)
+        assert await list_trash() == ["pvc"], "its retention time begins again"
+        await asyncio.sleep(20)
         assert not await list_trash()
 
     monkeypatch.setattr(trash_ops, "QUOTA_DIR_RETENTION_MS", 10_000)

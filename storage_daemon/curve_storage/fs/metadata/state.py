@@ -99,6 +99,8 @@ class PartitionState(msgspec.Struct, array_like=True):
         last_revoked_ticket: The highest ticket of a referral that this partition has given up. A ticket numbers the
             referrals in the order of their creation, so this lets the partition recognize a delayed command.
         encrypted: Whether the data of all slices must be encrypted.
+        trash_history: The last `ExpireTrash.history` other than 0.
+        trash_restarted_at: The time at which that value arrived. No trash entry counts as older.
     """
 
     retention_ms: int = 0
@@ -116,3 +118,5 @@ class PartitionState(msgspec.Struct, array_like=True):
     has_shared: bool = False
     last_revoked_ticket: int = 0
     encrypted: bool = False
+    trash_history: int = 0
+    trash_restarted_at: int = 0

@@ -142,7 +142,9 @@ class MetaService:
             payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
             # All replicas must get the same result, so the leader writes the state of the disks into the command.
-            payload = encode(ExpireTrash(self._disks.is_nearly_full(header.group), command.only_for_space))
+            payload = encode(
+                msgspec.structs.replace(command, disk_nearly_full=self._disks.is_nearly_full(header.group))
+            )
         if isinstance(command, SetLock | TakeLocks):
             payload = encode(self._machine(header.group).lock_queues(header).add_waiters(header.session, command))
 

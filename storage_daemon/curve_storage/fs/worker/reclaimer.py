@@ -110,7 +110,8 @@ class Reclaimer:
 
     async def expire_trash(self) -> None:
         while self._space.trash_due:
-            command = ExpireTrash(only_for_space=await self._may_await_acceptance())
+            history = await self._get_accepted_history()
+            command = ExpireTrash(only_for_space=history is None, history=history or 0)
             reply = await self._session.metadata.execute(self._partition_ino, command)
             if not reply.purged:
                 return
@@ -119,16 +120,16 @@ class Reclaimer:
             if reply.early:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
 
-    async def _may_await_acceptance(self) -> bool:
-        """Return whether the file system has had a rescue that is not accepted yet, or the MDS cannot tell.
+    async def _get_accepted_history(self) -> int | None:
+        """Return the file system's `history`, or None if a rescue is not accepted yet or the MDS cannot tell.
 
         The rescue may have lost a restore from the trash, or the slices of objects that now look like orphans.
         """
         try:
             found = await self._cluster.mds.filesystems.Get(pb.NameRequest(name=self._name), timeout=_MDS_TIMEOUT)
         except CurveError:
-            return True
-        return bool(found.rescued_ms)
+            return None
+        return None if found.rescued_ms else found.history
 
     async def collect_orphans(self) -> None:
         """Give up the uploads that will never be committed, and delete all orphans if that is due."""
@@ -146,7 +147,7 @@ class Reclaimer:
         is_due = seconds_since_last >= (short_interval if self._space.nearly_full else interval)
         # A failed collection stays due, so the attempts are limited separately.
         now = self._cluster.clock.monotonic()
-        if is_due and now >= self._next_orphan_attempt and not await self._may_await_acceptance():
+        if is_due and now >= self._next_orphan_attempt and await self._get_accepted_history() is not None:
             self._next_orphan_attempt = now + short_interval
             found = await orphans.collect(self._session)
             metrics.DELETED.labels(self._name, "orphans").inc(found.bytes)

@@ -77,6 +77,21 @@ async def test_expired_entries_can_be_kept_as_long_as_their_space_is_not_needed(
     assert await maintain(worker) == []
 
 
+async def test_each_accepted_rescue_restarts_the_retention_time_once(worker: Any, claim: int) -> None:
+    await create(worker, claim, "a", remove=True)
+    for history in (7, 3):
+        worker.world.wait(110)
+        assert not (await worker.do(ExpireTrash(only_for_space=True))).purged
+        assert not (await worker.do(ExpireTrash(history=history))).purged
+        assert not (await worker.ask(GetSpace())).trash_due
+    worker.world.wait(90)
+    # An MDS that does not answer must not restart it.
+    assert not (await worker.do(ExpireTrash(only_for_space=True))).purged
+    assert not (await worker.do(ExpireTrash(history=3))).purged
+    worker.world.wait(10)
+    assert (await worker.do(ExpireTrash(history=3))).purged == 1
+
+
 async def test_quota_directory_keeps_its_space_while_a_rescue_awaits_acceptance(worker: Any, claim: int) -> None:
     await create(worker, claim, "in use", 900)
     await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))

@@ -125,6 +125,10 @@ def _drop_trash_link(partition: Partition, ino: int) -> None:
 
 def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
     """Purge one batch of the trash entries that have expired or whose space is needed."""
+    state = partition.state
+    if request.history not in (0, state.trash_history):
+        state.trash_history = request.history
+        state.trash_restarted_at = state.clock
     entries, early = find_due(partition, request.disk_nearly_full, only_for_space=request.only_for_space)
     purge(partition, [entry.id for entry in entries])
     return ExpireTrashReply(purged=len(entries), early=early)
@@ -142,12 +146,10 @@ def find_due(partition: Partition, disk_nearly_full: bool, *, only_for_space: bo
 
     With `only_for_space`, no quota directory is purged at all.
     """
-    # An entry's `clock` is the value that the partition's clock had at its deletion, in milliseconds.
-    now = partition.state.clock
     files = trash_entries.oldest(partition, keys.TRASH, _ENTRIES_PER_STEP)
     quota_dirs = trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR, 1)
-    expired = [each for each in files if now - each.clock >= partition.state.trash_retention_ms]
-    expired += [each for each in quota_dirs if now - each.clock >= QUOTA_DIR_RETENTION_MS]
+    expired = [each for each in files if _age_ms(partition, each) >= partition.state.trash_retention_ms]
+    expired += [each for each in quota_dirs if _age_ms(partition, each) >= QUOTA_DIR_RETENTION_MS]
     if (expired and not only_for_space) or not (files or quota_dirs):
         return Due(expired, early=False)
     if files and (due := _find_beyond_limits(partition)) is not None:
@@ -160,6 +162,12 @@ def find_due(partition: Partition, disk_nearly_full: bool, *, only_for_space: bo
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
         return Due([entry], early=True)
     return Due(_find_for_full_store(partition), early=True)
+
+
+def _age_ms(partition: Partition, entry: TrashEntry) -> int:
+    """Return how much of an entry's retention time has passed."""
+    # An entry's `clock` is the value that the partition's clock had at its deletion, in milliseconds.
+    return partition.state.clock - max(entry.clock, partition.state.trash_restarted_at)
 
 
 def _find_beyond_limits(partition: Partition) -> Due | None:
