@@ -529,9 +529,14 @@ def test_payload_stays_out_of_a_file_that_a_snapshot_will_have_frozen(cause: str
         elif cause == "unapplied write":
             follower.write_with(1, 1, 1, commit=False)
             follower.fill(3, 3)
-        else:
-            follower.cut(1, [0], commit=cause == "applied cut")
+        elif cause == "unapplied cut":
+            follower.cut(1, [0], commit=False)
             follower.fill(3, 3)
+        else:
+            follower.cut(1, [0])
+            follower.write_with(1, 3, 3, commit=False)
+        # A snapshot may see the data of a FILL, so the contents would not show that it has bypassed the WAL.
+        assert follower.member.placed == 0
         await follower.crash()
 
     on_one_replica(scenario, LayeredReplica)
