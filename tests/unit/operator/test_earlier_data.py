@@ -299,6 +299,20 @@ async def test_choice_that_would_erase_the_new_clusters_own_id_is_rejected(site:
     assert site.status("a", "demo")["phase"] == "Failed" and not site.of_kind("Job")
 
 
+async def test_cluster_that_continues_with_the_id_to_erase_is_rejected(site: Site) -> None:
+    """An external etcd keeps the ID. If the choice stayed, the next installation would erase the data written since."""
+    site.leave_data(FIRST)
+    site.change(earlierData={"erase": [FIRST]}, etcd={"endpoints": ["http://127.0.0.1:1"]})
+    await site.run()
+    assert site.has_daemons
+    site.resource["status"]["clusterId"] = FIRST
+    await site.run(1)
+    assert site.status("a", "demo")["phase"] == "Failed" and "earlierData.erase" in site.message
+    site.change(earlierData={})
+    await site.run(1)
+    assert site.condition("a", "demo", "Accepted")["status"] == "True"
+
+
 def run_survey(directory: Path, *options: str) -> Report:
     report = directory / "report"
     survey.main([f"--data-dir={directory}", f"--report={report}", *options])

@@ -69,7 +69,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
         snapshotclone=snapshotclone.parse_spec(reader),
         dashboard=dashboard.parse_spec(reader),
         credentials=CredentialSettings(credentials.generation, frozenset(credentials.compromised_nodes or ())),
-        earlier_data=_parse_earlier_data(reader),
+        earlier_data=_parse_earlier_data(reader, status.cluster_id),
         secret_suffix=status.secret_suffix,
     )
     if len(settings.name) > names.MAX_CLUSTER_NAME:
@@ -79,7 +79,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
     return replace(settings, notes=tuple(dict.fromkeys(reader.notes)), problems=tuple(dict.fromkeys(reader.problems)))
 
 
-def _parse_earlier_data(reader: SpecReader) -> EarlierDataChoice:
+def _parse_earlier_data(reader: SpecReader, cluster_id: str) -> EarlierDataChoice:
     given = reader.spec.earlier_data or EarlierData()
     choice = EarlierDataChoice(given.adopt or "", tuple(sorted(set(given.erase or ()))))
     if choice.adopt in choice.erase:
@@ -87,6 +87,12 @@ def _parse_earlier_data(reader: SpecReader) -> EarlierDataChoice:
     # The new cluster would get the ID that is to be erased, so a later installation would erase its data too.
     if (reader.spec.mds.config or {}).get("cluster_id", "").strip("'\" ") in choice.erase:
         reader.problems.append("earlierData.erase has the ID in mds.config.cluster_id: give the new cluster another ID")
+    # The choice was added to a running cluster, or an etcd that is external or on PVCs has kept the ID.
+    if cluster_id in choice.erase:
+        reader.problems.append(
+            f"earlierData.erase has this cluster's own ID {cluster_id}, so a later installation would erase its data: "
+            "remove the ID"
+        )
     return choice
 
 
