@@ -34,13 +34,20 @@ def base_spec(kubectl: Kubectl, image: str, pull_secrets: Sequence[str]) -> dict
             )
         image = next(each.image for each in controller.spec.containers if each.name == "driver")
         references = references or [{"name": each.name} for each in controller.spec.image_pull_secrets]
+    container = {
+        "name": "probe",
+        "image": image,
+        "command": ["sleep", str(_LIFETIME_SECONDS)],
+        # A namespace with a ResourceQuota for requests refuses pods that have none.
+        "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}},
+    }
     return {
         "restartPolicy": "Never",
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": 1,
         "imagePullSecrets": references,
-        "containers": [{"name": "probe", "image": image, "command": ["sleep", str(_LIFETIME_SECONDS)]}],
+        "containers": [container],
     }
 
 

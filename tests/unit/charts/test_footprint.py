@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from curve_kubectl import probe_pod
 from curve_storage.units import GiB, MiB
 from testkit.installation.pod_requests import requests_of
 from tests.support.chart_objects import CHARTS, rendered
@@ -47,6 +49,17 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
     assert rows.pop() == (len(pods), cpu, memory // MiB)
     documented = [(millicores, size * MiB) for number, millicores, size in rows for _ in range(number)]
     assert sorted(documented) == sorted(requests)
+
+
+def test_every_container_requests_cpu_and_memory() -> None:
+    """A ResourceQuota for requests refuses any other pod, and a new cluster waits for its Jobs."""
+    spec = {"storage": {"nodeSelector": {}, "directories": [{}]}, "metaserver": {}, "dashboard": {"enabled": True}}
+    objects = [*rendered("curve", "storage"), *workloads(spec, "storage")]
+    specs = [pod_of(item)["spec"] for item in objects if "template" in item.get("spec", {})]
+    specs.append(probe_pod.base_spec(Mock(), "curve:test", ()))
+    containers = [each for pod in specs for each in (*pod.get("initContainers", ()), *pod["containers"])]
+    requests = {each["name"]: each.get("resources", {}).get("requests", {}).keys() for each in containers}
+    assert [name for name, keys in requests.items() if not keys >= {"cpu", "memory"}] == []
 
 
 @pytest.mark.parametrize(

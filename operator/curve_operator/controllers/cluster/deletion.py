@@ -245,6 +245,8 @@ def disk_job(
             {"name": "NODE_NAME", "value": node},
             {"name": ETCD_SERVICE, "value": f"{settings.etcd_service}.{settings.namespace}.svc"},
         ],
+        # A namespace with a ResourceQuota for requests refuses pods that have none.
+        "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}},
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
         "securityContext": manifests.DEVICE_SECURITY_CONTEXT if has_devices else manifests.HOST_PATH_SECURITY_CONTEXT,
