@@ -18,6 +18,8 @@ MAX_OBSERVATION_GAP = 10.0
 After a longer gap, for example an outage of the API server, all earlier readings are discarded.
 """
 _DEFAULT_LEASE_SECONDS = 40
+_OVERDUE_FRACTION = 0.75
+"""The fraction of a kubelet's timeout after which it has clearly missed a renewal, which is due after half."""
 
 
 @dataclass(frozen=True)
@@ -98,5 +100,8 @@ class KubeletMonitor:
         """Whether most kubelets are known to be running, so that a stopped one indicates a real node failure."""
         # A kubelet counts as running only once a renewal has been seen. Just after the readings have begun, none has
         # had the time to count as stopped, so the absence of a mass outage proves nothing yet.
-        running = sum(seen.renewed and not self.has_stopped(name) for name, seen in self._seen.items())
+        # An overdue one does not count either. Kubelets that are cut off together time out one after another.
+        running = sum(
+            seen.renewed and self._now - seen.since < _OVERDUE_FRACTION * seen.timeout for seen in self._seen.values()
+        )
         return not self.is_mass_outage and not self._too_many(len(self._seen) - running)

@@ -41,6 +41,20 @@ def test_recovery_is_suspended_when_too_many_kubelets_stop(nodes: int, stopped: 
     assert (kubelets.is_trustworthy, kubelets.is_mass_outage) == (trusted, not trusted)
 
 
+@pytest.mark.parametrize("phases", [(1, 9, 10), (1, 10), (1, 9, 9, 10)])
+def test_no_kubelet_is_judged_while_the_leases_of_a_mass_outage_expire_one_by_one(phases: tuple[int, ...]) -> None:
+    """Each kubelet renews at its own second of ten. All are cut off at 50, and fencing is possible from 68."""
+    kubelets = KubeletMonitor(cooldown=20)
+    for now in range(90):
+        versions = [str((min(now, 50) - phase) // 10) for phase in phases]
+        leases = [Lease(ObjectMeta(name=f"n{n}", resource_version=version)) for n, version in enumerate(versions)]
+        kubelets.observe(leases, now)
+        if 20 <= now <= 50:
+            assert kubelets.is_trustworthy
+        if now >= 68:
+            assert kubelets.has_stopped("n0") and not kubelets.is_trustworthy
+
+
 def test_api_server_outage_does_not_count_as_kubelet_silence() -> None:
     kubelets = KubeletMonitor(cooldown=30)
     watch(kubelets, range(15), 3, {0})
