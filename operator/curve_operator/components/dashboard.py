@@ -11,7 +11,7 @@ from curve_kube.objects.meta import Manifest
 from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.observed import ObservedCluster, component_of, pod_failure, ready_replicas
+from curve_operator.model.observed import ObservedCluster, component_of, creation_failure, pod_failure, ready_replicas
 from curve_operator.model.settings import ClusterSettings, DashboardSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
@@ -44,7 +44,7 @@ def notes(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
     live = observed.get(Deployment, names.dashboard_name(settings.name))
     if live is None or ready_replicas(live):
         return []
-    causes = [each.message for each in live.status.conditions if each.type == "ReplicaFailure"]
+    causes = [creation_failure(live)]
     causes += [pod_failure(pod) for pod in observed.pods if component_of(pod) == names.DASHBOARD]
     return [f"the dashboard is not ready: {next(filter(None, causes), 'its pod is starting')}"]
 

@@ -15,7 +15,14 @@ from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.model import daemon_config
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.observed import ObservedCluster, component_of, is_rolled_out, pod_failure, ready_replicas
+from curve_operator.model.observed import (
+    ObservedCluster,
+    component_of,
+    creation_failure,
+    is_rolled_out,
+    pod_failure,
+    ready_replicas,
+)
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import plan_objects, plan_rollout
@@ -50,7 +57,8 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
         for pod in observed.pods
         if component_of(pod) == names.FS_WORKER and _is_current(pod) and (text := pod_failure(pod))
     )
-    if (why := next(failures, "")) or (live is not None and not ready_replicas(live)):
+    why = f" ({refusal})" if (refusal := creation_failure(live)) else next(failures, "")
+    if why or (live is not None and not ready_replicas(live)):
         plan.wait_for(f"the maintenance worker to be ready{why}")
     # The ready pod may still be the old one, which a Deployment keeps until its successor is ready.
     elif live is not None and (not is_rolled_out(live) or live.status.replicas > 1):

@@ -521,6 +521,12 @@ def is_restarting(workload: Workload) -> bool:
     return status.current_revision != status.update_revision or not _has_current_status(workload)
 
 
+def creation_failure(workload: Workload | None) -> str:
+    """Return why the API server refuses a Deployment's new pods, or "". No pod exists that could show this."""
+    failure = find_condition(workload.status.conditions, "ReplicaFailure") if workload else None
+    return failure.message if failure else ""
+
+
 def is_stuck_on_old_revision(pod: Pod, workload: Workload) -> bool:
     """Return whether the pod is not ready and does not use the workload's latest template.
 

@@ -74,6 +74,14 @@ def test_encrypted_resource_never_accepts_a_plain_filesystem() -> None:
     assert place.status.phase == "Ready"
 
 
+def test_refusal_of_a_new_object_server_pod_is_reported(made: FilesystemHarness) -> None:
+    """The previous pods stay ready, and no new pod exists that could show the cause."""
+    refusal = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: cores"}
+    made.objects[PAIR]["status"] |= {"updatedReplicas": 0, "conditions": [refusal]}
+    made.step()
+    assert made.status.phase == "Ready" and "exceeded quota: cores" in " ".join(made.status.notes)
+
+
 def test_nothing_is_created_in_cluster_being_deleted() -> None:
     place = FilesystemHarness()
     place.cluster["metadata"]["deletionTimestamp"] = START.isoformat()

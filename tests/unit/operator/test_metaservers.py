@@ -289,6 +289,11 @@ class TestWorker:
         files.objects[WORKER]["status"]["replicas"] = 2
         assert files.step().updating
 
+    def test_refusal_of_a_new_worker_pod_is_reported(self, files: Any) -> None:
+        refusal = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: cores"}
+        files.objects[WORKER]["status"] |= {"updatedReplicas": 0, "conditions": [refusal]}
+        assert files.step().waiting == ["the maintenance worker to be ready (exceeded quota: cores)"]
+
     def test_unready_worker_is_reported(self, files: Any) -> None:
         files.objects[WORKER]["status"]["readyReplicas"] = 0
         assert files.step().waiting == ["the maintenance worker to be ready"]

@@ -23,7 +23,7 @@ from curve_operator.controllers.filesystem.settings import HTTP_PORT, PORT, File
 from curve_operator.controllers.filesystem.store_volume import plan_volume
 from curve_operator.model import daemon_config
 from curve_operator.model.actions import ConditionUpdate, Delete
-from curve_operator.model.observed import is_up, pod_failure, ready_replicas, ready_since
+from curve_operator.model.observed import creation_failure, is_up, pod_failure, ready_replicas, ready_since
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings, PodOptions, options_of
 from curve_operator.planning import manifests, mds_spread
@@ -93,9 +93,11 @@ def plan_object_servers(
         # Moving a pod is a restart too, so it waits until no rollout is under way or blocked.
         if is_current and not gate:
             _plan_spread(observed, pods, now, plan)
-    ready = ready_replicas(observed.get(Deployment, name))
+    live = observed.get(Deployment, name)
+    ready = ready_replicas(live)
     staying = (pod for pod in observed.live_pods if not pod.is_deleting)
-    why = next((f" ({pod.name}: {text})" for pod in staying if (text := pod_failure(pod))), "")
+    failures = (f" ({pod.name}: {text})" for pod in staying if (text := pod_failure(pod)))
+    why = f" ({refusal})" if (refusal := creation_failure(live)) else next(failures, "")
     if ready >= PODS:
         if why:
             plan.notes.append(f"the previous object server pods keep serving because a new one is not running{why}")
