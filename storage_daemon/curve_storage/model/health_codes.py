@@ -5,4 +5,4 @@ from __future__ import annotations
 from typing import Final
 
 NOT_EVALUATED: Final = ("collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring")
-"""The MDS gives one of these reasons instead of all others while it cannot tell the state of any disk or volume."""
+"""While the MDS cannot tell the state of any disk or volume, one of these replaces all reasons but `data_rescued`."""

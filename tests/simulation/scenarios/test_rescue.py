@@ -996,6 +996,24 @@ def test_objects_of_files_that_a_rescue_has_lost_stay_until_it_is_accepted() -> 
 
 
 @slow
+def test_new_leader_reports_a_rescue_while_it_still_collects_reports() -> None:
+    """The operator would otherwise take the rescue for accepted, and let the snapshots from before it expire."""
+
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        site.stop(site.disks[1])
+        former = site.world.term()
+        site.crash(next(each for each in site.world.mds if each.daemon._term is former).process)
+        await site.until("there is a new leader", lambda: site.world.term() not in (None, former))
+        status = await site.call(site.mds.admin.GetStatus, pb.Empty())
+        assert status.health == "degraded"
+        assert [each.code for each in status.reasons] == ["collecting_reports", "data_rescued"]
+
+    run(scenario)
+
+
+@slow
 def test_cluster_is_degraded_until_the_replicas_of_a_lost_disk_are_rebuilt() -> None:
     async def scenario(site: Rescuer) -> None:
         await site.create("/v", "abcd")
