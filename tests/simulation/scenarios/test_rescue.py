@@ -210,7 +210,9 @@ STEPS: dict[str, Callable[[Rescuer], object]] = {
 }
 
 
-def run(scenario: Callable[[Any], Awaitable[None]], *, files: bool = False, disks: int = 3, seed: int = 5) -> None:
+def run(
+    scenario: Callable[[Any], Awaitable[None]], *, files: bool = False, disks: int = 3, seed: int = 5, replicas: int = 0
+) -> None:
     world = FilesWorld(seed)
     world.storm = False
     world.min_external_bytes = 16 * KiB
@@ -218,7 +220,7 @@ def run(scenario: Callable[[Any], Awaitable[None]], *, files: bool = False, disk
     if seed % 2:
         world.rotate_key()
     world.chunkservers += [(MetaMachine if files else StorageMachine)(world, number + 1) for number in range(disks)]
-    run_to_end(Rescuer(world, scenario, disks), simulated_files(world) if files else simulated(world))
+    run_to_end(Rescuer(world, scenario, replicas or disks), simulated_files(world) if files else simulated(world))
 
 
 async def lose_majority_of_volumes(site: Rescuer, *, step: str = "", victim: str = "") -> None:
@@ -993,6 +995,43 @@ def test_objects_of_files_that_a_rescue_has_lost_stay_until_it_is_accepted() -> 
         await site.until("the object is deleted", lambda: site.world.counts["orphans deleted"])
 
     run(scenario, files=True)
+
+
+@slow
+def test_shared_pvc_of_an_intact_partition_is_found_although_the_root_has_missed_its_creation() -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+        await partitions.grow(cluster, FILESYSTEM, 2)
+        (record,) = site.tables.filesystems.values()
+        root, other = (site.tables.copysets[key].members for key in record.partitions)
+        holders = [each for each in site.disks if site.ids[each] in root]
+        survivor, *lost = sorted(holders, key=lambda each: site.ids[each] not in other)
+        assert sum(site.ids[each] in other for each in lost) == 1, "the other partition must keep its quorum"
+        await asyncio.sleep(1)
+        site.stop(survivor)
+        await quotas.create(cluster, FILESYSTEM, "pvc", max_bytes=GiB, partition=1)
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            directory = (await quotas.get(metadata, FILESYSTEM, "pvc")).ino
+        command = CreateInode(directory, b"file", stat.S_IFREG | 0o644, 0, 0, 0, 0)
+        file = (await (await site.mount(1)).execute(directory, command)).inode.ino
+        await site.lose(*lost)
+        site.start(survivor)
+        await asyncio.sleep(3)
+        await site.rescue(*lost)
+        await site.until("the rescue has begun", site.rescues)
+        await site.until("the rescue has finished", lambda: not site.rescues())
+        start_worker(site)
+        await asyncio.sleep(20)
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            assert (await quotas.get(metadata, FILESYSTEM, "pvc")).ino == directory
+        assert (await (await site.mount(2)).query(directory, Lookup(directory, b"file"))).inode.ino == file
+        Disk(site.process)  # The check needs a temporary directory.
+        assert not (await fsck.run(cluster, FILESYSTEM)).problems
+        await quotas.delete(cluster, FILESYSTEM, "pvc")
+        await quotas.create(cluster, FILESYSTEM, "pvc", max_bytes=GiB, partition=1)
+
+    run(scenario, files=True, disks=4, replicas=3)
 
 
 @slow

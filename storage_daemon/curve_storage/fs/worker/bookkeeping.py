@@ -1,4 +1,4 @@
-"""Update a partition's quota totals and the metrics of its quota directories, and remove its leftover referrals.
+"""Update a partition's quota totals and the metrics of its quota directories, and correct the referrals to it.
 
 `maintainer` calls each of these periodically. They raise CurveError. A `partition_ino` is an inode number that serves
 only to address a partition: its high bits are the partition's number, and ROOT_INO stands for partition 0.
@@ -69,22 +69,29 @@ class TotalsExchange:
             self._reported = others
 
 
-class ReferralCleanup:
-    """Removes the root directory's referrals to one partition that lead to no quota directory there."""
+class ReferralRepair:
+    """Makes the root directory's referrals to one partition match the quota directories there."""
 
     def __init__(self, session: MaintenanceSession, partition_ino: int) -> None:
         self._session = session
         self._partition_ino = partition_ino
         self._unused_in_last_round: set[bytes] = set()
 
-    async def release_unused_names(self) -> None:
-        """Remove the referrals that interrupted creations and deletions of quota directories have left behind."""
+    async def repair(self) -> None:
+        """Remove the referrals that interrupted creations and deletions have left, and add those that a rescue lost."""
         # Partition 0 holds the root directory itself, so no referral leads to it.
         if self._partition_ino == ROOT_INO:
             return
         metadata = self._session.metadata
-        unused = await referrals.list_names(metadata, self._partition_ino)
-        unused -= {each.name for each in await quotas.list_partition(metadata, self._partition_ino)}
+        referred = await referrals.list_names(metadata, self._partition_ino)
+        existing = {each.name for each in await quotas.list_partition(metadata, self._partition_ino)}
+        # A rescue can leave partition 0 further behind than this one, whose newest directories are then unreachable.
+        # Assigning a name is safe even if its directory is just being created or deleted. `history` is 0 until disks
+        # are lost. A referral that is missing before then shows damage, which fsck must still be able to find.
+        if self._session.filesystem.history:
+            for name in sorted(existing - referred):
+                await referrals.assign_name(metadata, name, self._partition_ino)
+        unused = referred - existing
         # A creation adds the referral before the directory, so release a name only if it was unused in the previous
         # round too. Releasing it earlier would be safe, because `release_name` first revokes the name in this
         # partition, which fails if the directory exists by then. But the creation would have to start again.

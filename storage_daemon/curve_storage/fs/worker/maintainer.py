@@ -30,7 +30,7 @@ from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.requests.space import SpaceReply
 from curve_storage.fs.snapshots import cleanup
 from curve_storage.fs.worker import metrics
-from curve_storage.fs.worker.bookkeeping import DirectoryMonitor, ReferralCleanup, TotalsExchange, TotalsReading
+from curve_storage.fs.worker.bookkeeping import DirectoryMonitor, ReferralRepair, TotalsExchange, TotalsReading
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.reclaimer import URGENT_INTERVAL, Reclaimer
@@ -96,7 +96,7 @@ class Maintainer:
         self._reclaimer = Reclaimer(cluster, session, config, compactor, self._scanner, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._totals = TotalsExchange(session, partition_ino, readings.totals)
-        self._referrals = ReferralCleanup(session, partition_ino)
+        self._referrals = ReferralRepair(session, partition_ino)
         self._directories = DirectoryMonitor(session, partition_ino)
         self._space = SpaceReply()
         self._space_changed_at = cluster.clock.monotonic()
@@ -111,7 +111,7 @@ class Maintainer:
             # A metaserver cannot reach the object store, so the worker tells it how full that is.
             _Task("store", RENEW_INTERVAL, lambda: self._session.report_store(partition_ino)),
             _Task("partitions", RENEW_INTERVAL, self._totals.exchange),
-            _Task("referrals", SESSION_TTL, self._referrals.release_unused_names),
+            _Task("referrals", SESSION_TTL, self._referrals.repair),
             _Task("space", _POLL_INTERVAL, self._refresh_space),
             _Task("space", _USAGE_INTERVAL, self._directories.measure),
             _Task("garbage", _POLL_INTERVAL, self._reclaimer.collect_garbage),
