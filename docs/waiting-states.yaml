@@ -234,7 +234,7 @@ states:
   - state: Reads and writes of shared files wait
     waits_for: Their object store, or the cold store
     findings: [object_store_unavailable]
-    remedy: Create another file system, and run `kubectl curve restore --replace --from backup --class OLD=NEW`
+    remedy: Create another file system, and run `kubectl curve restore --replace PVC --from backup --class OLD=NEW`
     tests: [tests/simulation/scenarios/test_exits.py::test_files_whose_store_is_gone_are_restored_in_another_file_system]
   - state: No pod can start with a PVC
     waits_for: A migration whose command has stopped

@@ -390,7 +390,7 @@ object_store_unavailable:
   remedy: >-
     Check that the store is running and reachable, and that its credentials are valid. If it is permanently lost,
     [restore the PVCs](../how-to/restore-backups.md#replace-a-pvc) in another file system, with
-    `kubectl curve restore --replace --from backup --class OLD=NEW`.
+    `kubectl curve restore --replace PVC --from backup --class OLD=NEW`.
   runbook: CurveObjectStoreUnavailable
 file_store_full:
   effect: may_block
