@@ -81,7 +81,7 @@ def wait_for_mds(kubectl: Kubectl, lost: Collection[str], *, is_confirmed: bool,
     """Return a container from which an MDS leader answers, after restarting etcd from a survivor if that is needed.
 
     Raises:
-        FailedPrecondition: No etcd member has survived.
+        FailedPrecondition: `choose_survivor` has refused the restart, or the namespace has several clusters.
         DeadlineExceeded: No MDS has answered within `timeout` seconds.
     """
     deadline = time.monotonic() + timeout

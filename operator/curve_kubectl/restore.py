@@ -1,8 +1,9 @@
 """`kubectl curve restore`: create the PVCs of a namespace again, each from its newest source.
 
 `restore_search` finds the sources, `restore_sources` chooses among them, and `restore_steps` makes the changes. `run`
-shows the order. The command keeps no state of its own, so it continues when it is repeated after an interruption: a
-PVC's data source or volume shows whether an earlier command has created it, and from which source.
+shows the order. The command continues when it is repeated after an interruption: a PVC's data source or volume shows
+whether an earlier command has created it, and from which source. Its only state of its own is the record of a PVC
+that it is replacing, which `replaced_claims` keeps.
 
 `curve(...)` runs a `curve` command and returns its JSON output. `user` is a kubectl client for a namespace that is
 being restored. `source.shared` tells the source of a shared PVC from that of a block PVC.
@@ -106,7 +107,7 @@ class Restore:
         replaced_record: The record of the PVC that this command or an interrupted one deletes to replace it.
         is_class_chosen: Whether the user has chosen the StorageClass with `--class`.
         last_event: The provisioner's message that was printed last.
-        local: Whether the class may use a local pool, in which case the command must not choose a node.
+        may_be_local: Whether the class may use a local pool, in which case the command must not choose a node.
     """
 
     source: Source
@@ -119,7 +120,7 @@ class Restore:
     is_class_chosen: bool = False
     result: str = "planned"
     last_event: str = ""
-    local: bool = False
+    may_be_local: bool = False
 
     def report(self, text: object) -> None:
         say(f"{self.namespace}/{self.source.name}: {text}", err=True)
@@ -233,7 +234,9 @@ def _check_tenant(restore: Restore, sources: Sequence[Source], live_uid: str, *,
         restore.fail(f"it {belongs} to an earlier namespace. If the tenant is the same, give its name as an argument")
 
 
-def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, bool], request: Request) -> None:
+def check_claims_and_classes(
+    kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, bool], request: Request
+) -> None:
     """Look up the StorageClass and any existing PVC for each restore, and update its result accordingly.
 
     The command may be repeated after an interruption, and a schedule may have made newer backups in between. A PVC
@@ -393,7 +396,7 @@ def mark_local(curve: Curve, restores: Sequence[Restore]) -> None:
     # A local pool is listed only as POOL@NODE, so the plain name that a class gives it is not in the list.
     listed = {each["name"] for each in curve("pool", "list")} if named else set()
     for each in named:
-        each.local = each.storage_class.parameters["pool"] not in listed
+        each.may_be_local = each.storage_class.parameters["pool"] not in listed
 
 
 def _clients(kubectl: Kubectl, restores: Sequence[Restore]) -> dict[str, Kubectl]:
@@ -514,7 +517,7 @@ def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None
         restore.report(message)
     binds_late = restore.storage_class.waits_for_consumer
     if binds_late and SELECTED_NODE not in claim.metadata.annotations:
-        if not restore.local and (node := choose_node(user, restore.storage_class)):
+        if not restore.may_be_local and (node := choose_node(user, restore.storage_class)):
             user.annotate(claim, {SELECTED_NODE: node})
         else:
             restore.result = "needs a pod"
@@ -549,7 +552,7 @@ def run(
     """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
     found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)
     restores = select(found, request, partial(restore_search.find_namespace_uid, kubectl))
-    check(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
+    check_claims_and_classes(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
     check_obstacles(kubectl, restores)
     check_encryption(kubectl, curve, restores)
     mark_local(curve, restores)
@@ -614,7 +617,7 @@ def restore_claims(
     context: typer.Context,
     names: Annotated[list[str] | None, typer.Argument(metavar="[PVC]...", help="Restore only these PVCs.")] = None,
     to: Annotated[str, typer.Option("--to", help="Restore into this namespace instead.")] = "",
-    everything: Annotated[bool, typer.Option("--all-namespaces", "-A", help="Restore every namespace.")] = False,
+    all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="Restore every namespace.")] = False,
     sources: Annotated[
         list[str] | None,
         typer.Option(
@@ -642,14 +645,14 @@ def restore_claims(
     missing. To continue after an interruption, repeat the command.
     """
     kubectl: Kubectl = context.obj
-    if everything and (to or names):
+    if all_namespaces and (to or names):
         raise InvalidArgument("--all-namespaces takes neither --to nor names of PVCs", todo="Use --namespace")
     if not all("=" in each for each in classes or ()):
         raise InvalidArgument("--class needs two names", todo="Use the form OLD=NEW")
     if unknown := [each for each in sources or () if each.partition("/")[0] not in list(Kind)]:
         raise InvalidArgument(f"{unknown[0]!r} is not a kind of source", todo=f"Use one of {', '.join(Kind)}")
     request = Request(
-        namespace="" if everything else kubectl.for_claims().namespace,
+        namespace="" if all_namespaces else kubectl.for_claims().namespace,
         to=to,
         names=[each.removeprefix("pvc/") for each in names or ()],
         at=_parse_time(at) if at else None,

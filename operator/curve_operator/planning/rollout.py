@@ -41,7 +41,7 @@ def plan_objects(plan: Plan, desired: Sequence[Manifest], live: OwnedObjects) ->
     """Plan the creation or repair of objects that can be updated at any time."""
     for manifest in desired:
         kind = manifest["kind"]
-        name = manifest["metadata"]["name"]
+        name = _name(manifest)
         present = live.get(kind_of(manifest), name)
         if present is None:
             plan.add(Apply(manifest, f"{kind} {name} does not exist yet"))
@@ -95,7 +95,7 @@ def plan_rollout(
     outdated: list[_Outdated] = []
     is_any_missing = False
     for manifest in desired:
-        name = manifest["metadata"]["name"]
+        name = _name(manifest)
         present = live.get(kind_of(manifest), name)
         if independence:
             manifest = _with_restart_time(manifest, independence.unrecovered.get(name, ""))
@@ -208,7 +208,7 @@ class _Rollout:
                 gate = gate or obstacle.cause
                 due.append(members)
             # The next component may be updated while single daemons stay behind, but not while a whole one does.
-            is_finished &= _has_own_disk(members[0])
+            is_finished &= _is_single_daemon(members[0])
         if not due:
             return is_finished
         self.plan.updating = True
@@ -243,7 +243,7 @@ class _Rollout:
         obstacle = self.scheduler.find_obstacle(workloads)
         # A replica on a compromised node is meant to stop permanently, and must not delay the others' new keys.
         is_compromised = obstacle is not None and obstacle.reason is ObstacleReason.NODE_COMPROMISED
-        return None if is_compromised and _has_own_disk(workloads[0]) and not self.independence else obstacle
+        return None if is_compromised and _is_single_daemon(workloads[0]) and not self.independence else obstacle
 
     def _record_restart(self, manifest: Manifest) -> None:
         if pods := self.scheduler.placed_pods(manifest):
@@ -277,7 +277,7 @@ def _name(manifest: Manifest) -> str:
     return str(manifest["metadata"]["name"])
 
 
-def _has_own_disk(manifest: Manifest) -> bool:
+def _is_single_daemon(manifest: Manifest) -> bool:
     """Return whether a workload is one of several that each run a single daemon, as opposed to a whole component."""
     return names.LABEL_DAEMON in manifest["spec"]["template"]["metadata"]["labels"]
 
@@ -304,4 +304,4 @@ def _failure_domain(manifest: Manifest) -> str:
     annotations = manifest["metadata"].get("annotations") or {}
     zone = annotations.get(names.ANNOTATION_ZONE, "")
     node = annotations.get(names.ANNOTATION_NODE, "")
-    return f"{node}/{zone}" if node else str(manifest["metadata"]["name"])
+    return f"{node}/{zone}" if node else _name(manifest)

@@ -108,6 +108,7 @@ def plan_survey(
         condition = _decide(settings, observed, layout, surveys)
     if condition is not None:
         plan.conditions.append(condition)
+    # The condition names a problem, so False lets the daemons start. True and Unknown hold them back.
     if condition is None or condition.ok is False:
         return True
     plan.wait_for(condition.message)
@@ -224,9 +225,10 @@ def _describe_data(found: Mapping[str, list[_Place]], used: set[_Place]) -> str:
 
 def survey_jobs(settings: ClusterSettings, layout: ClusterLayout) -> dict[str, Manifest]:
     """Return the survey Job of each node on which the cluster would store data."""
-    paths: dict[str, list[str]] = {node: [] for node, _ in etcd.host_paths(settings, layout)}
-    if settings.etcd.external or settings.etcd.claim is not None:
-        paths = {}
+    # The disks of each node. A node that has only an etcd member has none, and its Job searches the data directory.
+    paths: dict[str, list[str]] = {}
+    if not settings.etcd.external and settings.etcd.claim is None:
+        paths = {node: [] for node, _ in etcd.host_paths(settings, layout)}
     paths |= {node: [] for _, node in settings.etcd.adopted_members if node}
     for slot in (*layout.slots, *layout.metaservers):
         if slot.node:
