@@ -60,6 +60,7 @@ BENCHMARKS = {
     "scale": Benchmark("bench.scale", "Curve at the sizes of a large installation", _ALL),
     "dashboard": Benchmark("bench.dashboard", "The dashboard with 1,000 volumes and a day of history"),
     "kubernetes": Benchmark("bench.kubernetes", "PVC and pod startup times on the cluster from `make up`", ()),
+    "failover": Benchmark("bench.failover", "How long a database stops after a power loss, on that cluster", ()),
 }
 
 

@@ -19,9 +19,9 @@ import pytest
 
 from curve_storage.dashboard.pages import PAGES
 from e2e.smoke.faults import pod_name, pods
-from e2e.tests.ledger import NAME, Ledger
 from testkit.installation.install import Installation
 from testkit.installation.kubectl_plugin import Plugin
+from testkit.installation.ledger import NAME, Ledger
 from testkit.installation.workload import DEFAULT, Workload
 from testkit.testcluster.cluster import KubeCluster
 
