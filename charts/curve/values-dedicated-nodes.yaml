@@ -6,8 +6,11 @@
 # The Jobs of Helm's hooks run where the operator does.
 operator:
   nodeSelector: {node-restriction.kubernetes.io/curve: storage}
-  tolerations:
+  # This list replaces the default one, so it repeats its two entries.
+  tolerations: &tolerations
   - {key: curve.io/dedicated, operator: Exists, effect: NoSchedule}
+  - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+  - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
 cluster:
   spec:
     # This applies to etcd, all daemons, the object servers and the dashboard. A daemon's own `placement` replaces it,
@@ -22,8 +25,4 @@ csi:
   # The snapshot controller runs there too.
   controller:
     nodeSelector: {node-restriction.kubernetes.io/curve: storage}
-    # This list replaces the default one, so it repeats its two entries.
-    tolerations:
-    - {key: curve.io/dedicated, operator: Exists, effect: NoSchedule}
-    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
-    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+    tolerations: *tolerations

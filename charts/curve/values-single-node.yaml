@@ -9,11 +9,10 @@ cluster:
     mds:
       resources: {requests: {cpu: 30m}}
     metaserver:
-      resources: {requests: {cpu: 60m}}
+      resources: {requests: {cpu: 40m}}
       worker:
         resources: {requests: {cpu: 10m}}
     storage:
-      resources: {requests: {cpu: 100m}}
       # Three replicas need three directories.
       directories:
       - {path: /var/lib/curve/disk0, size: 10Gi}

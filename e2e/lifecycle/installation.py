@@ -27,8 +27,7 @@ REQUESTS = {
 }
 """The Kubernetes resource requests of each daemon. Only the CPU values differ from the operator's defaults.
 
-With the operator's defaults, three of each daemon would fill a two-CPU node. Most goes to the daemons on the I/O path,
-because they get no more than their requests while other pods are starting.
+Most goes to the daemons on the I/O path, because they get no more than their requests while other pods are starting.
 """
 BUCKET = "year"
 IN_S3 = "in-s3"
@@ -68,6 +67,8 @@ class LifecycleInstallation:
         worker_requests = fs_worker.REQUESTS["requests"] | {"cpu": "10m"}
         cluster["spec"]["metaserver"]["worker"] = {"resources": {"requests": worker_requests}}
         cluster["filesystem"] = {"spec": {"objectServer": {"size": "1Gi"}}}
+        # One operator must survive a compromised node, because the intruder runs in its pod.
+        installation.values.setdefault("operator", {})["replicas"] = 2
         installation.install()
         return cls(box, installation, progress)
 

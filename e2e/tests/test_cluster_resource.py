@@ -30,11 +30,11 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def operator(box: KubeCluster) -> Iterator[None]:
-    """Install the operator so that it also watches the test namespace, and restore the previous state afterwards."""
+    """Install two operators that also watch the test namespace, and restore the previous state afterwards."""
     made = Installation(box, Progress())
     was_there = made.exists()
     box.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
-    made.install_operator(NAMESPACE)
+    made.install_operator(NAMESPACE, replicas=2)
     box.wait("the operator's pods are the new ones", lambda: rolled_out(box), 180)
     yield
     if was_there:

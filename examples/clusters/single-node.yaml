@@ -10,10 +10,9 @@ spec:
   mds:
     resources: {requests: {cpu: 30m}}
   metaserver:
-    resources: {requests: {cpu: 60m}}
+    resources: {requests: {cpu: 40m}}
   storage:
     nodeSelector: {}  # Selects all nodes.
-    resources: {requests: {cpu: 100m}}
     directories:
     - {path: /var/lib/curve/disk0, size: 20Gi}
     - {path: /var/lib/curve/disk1, size: 20Gi}

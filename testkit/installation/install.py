@@ -148,7 +148,7 @@ class Installation:
             box.wait("file system deletion accepted", lambda: box.kubectl(*delete) or True, 180, every=2)
             box.wait("file systems gone", lambda: not box.get("curvefilesystem", "-n", NAMESPACE)["items"], 180)
 
-    def install_operator(self, *namespaces: str) -> None:
+    def install_operator(self, *namespaces: str, replicas: int = 1) -> None:
         """Make the operator also watch `namespaces`, which must exist, without waiting for its pods.
 
         An existing release keeps its other values. A new one has only the operator.
@@ -157,7 +157,7 @@ class Installation:
             self.load_values()
         else:
             self.values["cluster"]["enabled"] = self.values["csi"]["enabled"] = False
-        self.values.setdefault("operator", {})["watchNamespaces"] = list(namespaces)
+        self.values.setdefault("operator", {}).update(watchNamespaces=list(namespaces), replicas=replicas)
         self.release()
 
     def exists(self) -> bool:

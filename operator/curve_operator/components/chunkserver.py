@@ -33,7 +33,7 @@ from curve_storage.units import MiB, parse_size
 NAME = "chunkserver"
 WIPE_OPTION = "--directory"
 """The option with which the wipe Job erases a directory of this component when the cluster is deleted."""
-REQUESTS = {"requests": {"cpu": "200m", "memory": "128Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "208Mi"}}
 """The default resource requests of each process."""
 _MAX_PORT = 65535
 

@@ -39,7 +39,7 @@ NAME = "etcd"
 WIPE_OPTION = "--etcd"
 """The option of `curve-operator disk wipe` for this component's directories."""
 DEFAULT_IMAGE = "quay.io/coreos/etcd:v3.7.3"
-REQUESTS = {"requests": {"cpu": "100m", "memory": "64Mi"}}
+REQUESTS = {"requests": {"cpu": "60m", "memory": "64Mi"}}
 DEFAULT_QUOTA_BYTES = 8 << 30
 STATE_FLAG = "initial-cluster-state"
 NO_QUORUM = "etcd has no quorum"

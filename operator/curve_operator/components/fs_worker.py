@@ -29,7 +29,7 @@ from curve_operator.planning.rollout import plan_objects, plan_rollout
 
 FILE = "fs-worker.yaml"
 HTTP_PORT = 6951
-REQUESTS = {"requests": {"cpu": "50m", "memory": "96Mi"}}
+REQUESTS = {"requests": {"cpu": "20m", "memory": "64Mi"}}
 
 
 def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:

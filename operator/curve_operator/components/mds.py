@@ -27,7 +27,7 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "mds"
 WIPE_OPTION = ""
-REQUESTS = {"requests": {"cpu": "100m", "memory": "80Mi"}}
+REQUESTS = {"requests": {"cpu": "60m", "memory": "80Mi"}}
 
 
 def parse_spec(reader: SpecReader) -> MdsSettings:

@@ -29,7 +29,7 @@ from curve_storage.model.pool_names import DEFAULT_POOL
 NAME = "metaserver"
 WIPE_OPTION = "--directory"
 """The option with which the job that erases a node's disks is given a metaserver's directory."""
-REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
+REQUESTS = {"requests": {"cpu": "50m", "memory": "96Mi"}}
 FALLBACK_DATA_DIR = f"{DEFAULT_DATA_DIR}-meta"
 """The default parent directory of metaserver data if `spec.dataDir` overlaps a chunkserver's directory.
 

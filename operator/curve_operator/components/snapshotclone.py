@@ -40,7 +40,7 @@ WIPE_OPTION = ""
 """Empty, because the service has no directory on a node to erase."""
 RPC_PORT = 5556
 REQUESTS = {"requests": {"cpu": "50m", "memory": "384Mi"}}
-_REQUESTS_WITHOUT_BACKUPS = {"requests": {"cpu": "50m", "memory": "88Mi"}}
+_REQUESTS_WITHOUT_BACKUPS = {"requests": {"cpu": "20m", "memory": "64Mi"}}
 _FILE = f"{NAME}.yaml"
 _CONFIG_HASH = f"{names.GROUP}/config-hash"
 

@@ -29,11 +29,12 @@ def default_pods() -> list[dict[str, Any]]:
     ]
 
 
-def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
+def test_default_installation_requests_at_most_1500m_and_3_5_gib_as_documented() -> None:
     pods = default_pods()
     assert Counter(map(role_of, pods)) == {
         **dict.fromkeys(("etcd", "mds", "chunkserver", "metaserver", "node", "volumehost", "keeper"), 3),
-        **dict.fromkeys(("objectserver", "controller", "curve-operator"), 2),
+        **dict.fromkeys(("objectserver", "controller"), 2),
+        "curve-operator": 1,
         "fs-worker": 1,
         "snapshotclone": 1,
         "snapshot-controller": 1,
@@ -42,8 +43,9 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
     requests = [requests_of(pod["spec"]) for pod in pods]
     cpu = sum(each.millicores for each in requests)
     memory = sum(each.memory for each in requests)
-    assert memory <= 4 * GiB
-    assert sum(len(pod["spec"]["containers"]) for pod in pods) == 44
+    assert cpu <= 1500
+    assert memory <= 3.5 * GiB
+    assert sum(len(pod["spec"]["containers"]) for pod in pods) == 43
     page = (CHARTS.parent / "docs" / "reference" / "resources.md").read_text()
     rows = [tuple(map(int, row)) for row in re.findall(r"\| (\d+) \| (\d+)m \| (\d+) MiB \|", page)]
     assert rows.pop() == (len(pods), cpu, memory // MiB)

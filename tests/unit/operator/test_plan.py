@@ -237,7 +237,7 @@ class TestRollout:
         (live,) = [each for each in objects.of_kind(StatefulSet) if each.name == name]
         (container,) = objects.manifest_of(live)["spec"]["template"]["spec"]["containers"]
         assert [each["containerPort"] for each in container["ports"]] == [8200, 8202, 8203, 8204, 8205, 8201]
-        assert container["resources"] == {"requests": {"cpu": "1", "memory": "640Mi"}}
+        assert container["resources"] == {"requests": {"cpu": "500m", "memory": "1040Mi"}}
 
     def test_unreachable_mds_blocks_rollout(self, world: Any) -> None:
         world.settle()

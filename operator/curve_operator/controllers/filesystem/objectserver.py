@@ -35,7 +35,7 @@ from curve_storage.units import parse_size
 
 FILE = "objectserver.yaml"
 PODS = 2
-REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+REQUESTS = {"requests": {"cpu": "40m", "memory": "64Mi"}}
 _NODE_STATE_TAINT_PREFIX = "node.kubernetes.io/"
 """The prefix of the taints with which Kubernetes marks a node's temporary state."""
 
