@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
-import os
-import secrets
-import subprocess
-import sys
+import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
+import yaml
 
+from curve_kubectl.migrate.state import READY_REPORT
 from curve_operator.names import MIGRATION_KEY
+from e2e.migration import (
+    OLD_CLASS,
+    WrittenStatefulSet,
+    add_directory_volume,
+    run_plugin,
+    start_plugin,
+    tenant,
+    upgrade_release,
+)
+from e2e.tests.local_pool import LOCAL_CLASS
 from e2e.tests.namespaces import Namespace
 from testkit.docs.guides import Guides
 from testkit.installation.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
@@ -25,7 +34,6 @@ from testkit.testcluster.paths import REPOSITORY
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 EXAMPLE = "examples/migration/statefulset.yaml"
-OLD_CLASS = "node-directories"
 SMALL_SECTORS = "migration-512"
 FILL = """
 cd /data
@@ -89,47 +97,14 @@ for change in ("chmod 600 file", "chown 7 file", "rm link; cp -a file link", "to
 
 @pytest.fixture
 def shop(box: KubeCluster, installation: Installation) -> Iterator[Namespace]:
-    """Provide a namespace whose Pod Security level would not admit the pod that copies."""
-    namespace = Namespace("shop")
-    try:
-        namespace.create()
-        namespace.kubectl("label", "namespace", "shop", "pod-security.kubernetes.io/enforce=baseline")
+    with tenant("shop") as namespace:
         yield namespace
-    finally:
-        box.kubectl("delete", "pods,pvc", "-n", NAMESPACE, f"--selector={MIGRATION_KEY}", "--wait=false")
-        box.kubectl("delete", "namespace", "shop", "--timeout=5m", timeout=330)
-        for volume in box.get("pv")["items"]:
-            if volume["spec"].get("storageClassName") == OLD_CLASS:
-                box.kubectl("delete", "pv", volume["metadata"]["name"], "--wait=false")
-            elif volume["spec"].get("claimRef", {}).get("namespace") == "shop" and is_retained(volume):
-                deletion = '--patch={"spec": {"persistentVolumeReclaimPolicy": "Delete"}}'
-                box.kubectl("patch", "pv", volume["metadata"]["name"], deletion)
-        namespace.delete()
-        box.kubectl("delete", "storageclass", SMALL_SECTORS, "--ignore-not-found")
+    box.kubectl("delete", "storageclass", SMALL_SECTORS, "--ignore-not-found")
 
 
 @pytest.fixture
 def plugin(box: KubeCluster) -> Plugin:
     return Plugin(box.paths.bin / "kubectl", box.kubeconfig, "--namespace=shop")
-
-
-def is_retained(volume: Any) -> bool:
-    return bool(volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain")
-
-
-def add_directory_volume(shop: Namespace, name: str, node: int | None, size: str = "1Gi") -> None:
-    """Create the PersistentVolume old-NAME for the PVC `name`, like those of the local-path provisioner."""
-    spec: dict[str, Any] = {
-        "accessModes": ["ReadWriteOnce"],
-        "capacity": {"storage": size},
-        "storageClassName": OLD_CLASS,
-        "claimRef": {"namespace": shop.name, "name": name},
-        "hostPath": {"path": f"/var/lib/kubelet/migration-{secrets.token_hex(4)}", "type": "DirectoryOrCreate"},
-    }
-    if node is not None:
-        term = {"key": "kubernetes.io/hostname", "operator": "In", "values": [shop.nodes()[node].name]}
-        spec["nodeAffinity"] = {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}}
-    shop.apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"old-{name}"}, "spec": spec})
 
 
 def run_once(shop: Namespace, script: str, *, block: bool = False) -> str:
@@ -144,16 +119,98 @@ def volume_of(shop: Namespace, name: str = "data") -> str:
     return str(shop.get("pvc", name)["spec"]["volumeName"])
 
 
-def interrupt_migration(shop: Namespace, name: str) -> None:
+def interrupt_migration(shop: Namespace, subject: str, to_class: str = STORAGE_CLASS) -> None:
     """Start a migration, and kill the command as soon as it has created the pod that copies."""
-    command = [str(Path(sys.executable).with_name("kubectl-curve")), "migrate", f"pvc/{name}", "-n", shop.name]
-    environment = {**os.environ, "KUBECONFIG": str(shop.kubeconfig), "PATH": str(shop.paths.bin)}
-    with subprocess.Popen([*command, "--to-class", STORAGE_CLASS], env=environment) as process:
+    with start_plugin(shop, "migrate", subject, "--to-class", to_class) as process:
         try:
             pods = ("get", "pods", "--all-namespaces", f"--selector={MIGRATION_KEY}", "--output=name")
-            shop.wait("pod created", lambda: "-copy" in shop.kubectl(*pods), every=1)
+            shop.wait("pod created", lambda: "-copy" in shop.kubectl(*pods), 300, every=1)
         finally:
             process.kill()
+
+
+def await_clean_up(shop: Namespace) -> None:
+    kinds = ("get", "pods,pvc,pv", "--all-namespaces", f"--selector={MIGRATION_KEY}", "--output=name")
+    shop.wait("temporary objects gone", lambda: "/migrate-" not in shop.kubectl(*kinds), 180, every=2)
+
+
+def test_helm_release_moves_while_it_is_written_to_and_can_be_upgraded(shop: Namespace, tmp_path: Path) -> None:
+    release = WrittenStatefulSet(shop, tmp_path)
+    release.install()
+    run_plugin(shop, "migrate", "statefulset/web", "--to-class", STORAGE_CLASS)
+    print(f"The pods were stopped for at most {release.verify():.1f} s")
+    await_clean_up(shop)
+    spec = shop.get("statefulset", "web")["spec"]
+    assert (spec["replicas"], spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"]) == (3, "Delete")
+
+    # These are the fields that the command has changed.
+    release.upgrade("1.0.1", OLD_CLASS, replicas=2, when_scaled="Retain")
+    shop.kubectl("delete", "statefulset", "web", "--cascade=orphan")
+    release.upgrade("1.0.2", STORAGE_CLASS)
+    release.verify()
+
+
+def test_namespace_with_a_nearly_full_claim_of_a_chart_moves_after_a_cancellation_and_an_interruption(
+    shop: Namespace, tmp_path: Path
+) -> None:
+    def upgrade(version: str, storage_class: str, size: str) -> None:
+        data = claim("data", size, storage_class=storage_class)
+        spec = pod("app", "data", "exec sleep infinity", restart="Always")["spec"]
+        template = {"metadata": {"labels": {"app": "app"}}, "spec": spec}
+        deployment = {"replicas": 1, "selector": {"matchLabels": {"app": "app"}}, "template": template}
+        app = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "app"}, "spec": deployment}
+        upgrade_release(shop, tmp_path, version, data, app)
+
+    def run(script: str) -> str:
+        shop.kubectl("rollout", "status", "deployment/app", "--timeout=5m", timeout=330)
+        return shop.kubectl("exec", "deployment/app", "--", "sh", "-ec", script)
+
+    add_directory_volume(shop, "data", 1, "64Mi")
+    upgrade("1.0.0", OLD_CLASS, "64Mi")
+    run(f"{FILL}head -c 40M /dev/urandom > big; for i in $(seq 300); do echo $i > empty/$i; done")
+    pods = shop.kubectl("get", "pods", "--output=name")
+    interrupt_migration(shop, "namespace/shop")
+    run_plugin(shop, "migrate", "namespace/shop", "--cancel")
+    await_clean_up(shop)
+    interrupt_migration(shop, "namespace/shop")
+    assert shop.kubectl("get", "pods", "--output=name") == pods
+    before = run(f"echo later > /data/later{DESCRIBE}")
+    run_plugin(shop, "migrate", "namespace/shop", "--to-class", STORAGE_CLASS)
+    assert run(DESCRIBE) == before and volume_of(shop) != "old-data"
+    for version, size in (("1.0.0", "64Mi"), ("1.0.1", "64Mi"), ("1.0.1", "2Gi")):
+        upgrade(version, STORAGE_CLASS, size)
+
+
+def test_second_volume_for_a_csi_handle_does_not_disturb_the_application(shop: Namespace, plugin: Plugin) -> None:
+    def await_writes() -> int:
+        before = int(shop.run("writer", "wc -l < /data/log"))
+        shop.wait("line written", lambda: int(shop.run("writer", "wc -l < /data/log")) > before, 30)
+        return before
+
+    def has_first_pass() -> bool:
+        return READY_REPORT in Namespace(NAMESPACE).kubectl("logs", f"--selector={MIGRATION_KEY}", "--tail=1")
+
+    write = "trap exit TERM; while :; do echo line >> /data/log; sync /data/log; sleep 0.2; done"
+    shop.add(claim("data"), pod("writer", "data", write))
+    shop.run("writer", "head -c 20M /dev/urandom > /data/idle; chown 999 /data/idle; cksum /data/idle > /data/sum")
+    old = volume_of(shop)
+    interrupt_migration(shop, "pvc/data", XFS_CLASS)
+    shop.wait("first pass made", has_first_pass, 300, every=2)
+    run_plugin(shop, "migrate", "pvc/data", "--cancel")
+    await_clean_up(shop)
+    await_writes()
+    assert volume_of(shop) == old
+
+    interrupt_migration(shop, "pvc/data", XFS_CLASS)
+    shop.wait("first pass made", has_first_pass, 300, every=2)
+    lines = await_writes()
+    shop.kubectl("delete", "pod", "writer", timeout=180)
+    progress = plugin.error("migrate", "pvc/data", "--to-class", XFS_CLASS, status=0)
+    # The idle file of another user has been read only while the application ran.
+    assert re.search(r"The last pass has read [\d.]+ (B|KiB)", progress), progress
+    await_clean_up(shop)
+    assert int(run_once(shop, "cksum /data/idle | cmp - /data/sum; wc -l < /data/log")) > lines
+    shop.wait("old volume detached", lambda: f'"{old}"' not in json.dumps(shop.get("volumeattachments")), 120, every=2)
 
 
 def test_stateful_set_moves_into_curve_despite_an_interruption_and_a_pod_that_starts(
@@ -172,7 +229,7 @@ def test_stateful_set_moves_into_curve_despite_an_interruption_and_a_pod_that_st
     shop.kubectl("scale", "statefulset/web", "--replicas=0")
     shop.kubectl("wait", "pods", "--all", "--for=delete", "--timeout=100s")
 
-    interrupt_migration(shop, "data-web-0")
+    interrupt_migration(shop, "pvc/data-web-0")
     shop.kubectl("scale", "statefulset/web", "--replicas=1")
 
     def is_refused() -> bool:
@@ -184,6 +241,7 @@ def test_stateful_set_moves_into_curve_despite_an_interruption_and_a_pod_that_st
 
     summary = guides.follow("migrate", replace={EXAMPLE: "web.yaml"})
     assert "--back-to old-data-web-0" in summary and "kubectl delete pv old-data-web-1" in summary
+    await_clean_up(shop)
     tables = guides.follow("migrate", "Verify")
     assert (tables.count(STORAGE_CLASS), tables.count("Released")) == (2, 2), tables
     assert [shop.run(name, DESCRIBE) for name in pods] == before
@@ -192,7 +250,8 @@ def test_stateful_set_moves_into_curve_despite_an_interruption_and_a_pod_that_st
     shop.kubectl("scale", "statefulset/web", "--replicas=0")
     shop.kubectl("wait", "pods", "--all", "--for=delete", "--timeout=100s")
     new = volume_of(shop, "data-web-0")
-    guides.follow("migrate", "Cancel or go back", {"OLD_VOLUME": "old-data-web-0"})
+    guides.follow("migrate", "Cancel")
+    guides.follow("migrate", "Go back", {"OLD_VOLUME": "old-data-web-0"})
     shop.kubectl("scale", "statefulset/web", "--replicas=1")
     shop.wait("pod created", lambda: shop.get("pod", "web-0"))
     assert (volume_of(shop, "data-web-0"), shop.run("web-0", DESCRIBE)) == ("old-data-web-0", before[0])
@@ -203,14 +262,14 @@ def test_stateful_set_moves_into_curve_despite_an_interruption_and_a_pod_that_st
 def test_overfull_volume_moves_to_the_shared_file_system_with_a_larger_size_and_on_to_xfs(
     shop: Namespace, plugin: Plugin
 ) -> None:
-    add_directory_volume(shop, "data", 2, "8Mi")
-    shop.add(claim("data", "8Mi", storage_class=OLD_CLASS))
+    add_directory_volume(shop, "data", 2, "20Mi")
+    shop.add(claim("data", "20Mi", storage_class=OLD_CLASS))
     before = run_once(shop, FILL + DESCRIBE)
-    error = plugin.error("migrate", "pvc/data", "--to-class", FILES_CLASS, status=5)
+    error = plugin.error("migrate", "pvc/data", "--to-class", FILES_CLASS, "--size=20Mi", status=5)
     assert "the files need 20 MiB" in error and "--back-to old-data" in error
     plugin.run("migrate", "pvc/data", "--back-to", "old-data")
 
-    for options in (("--to-class", FILES_CLASS, "--size=1Gi"), ("--to-class", XFS_CLASS)):
+    for options in (("--to-class", FILES_CLASS), ("--to-class", XFS_CLASS, "--size=1Gi")):
         assert "copied and verified 4 file(s)" in plugin.error("migrate", "pvc/data", *options, status=0)
         assert run_once(shop, DESCRIBE) == before
 
@@ -249,3 +308,32 @@ def test_verification_detects_changed_metadata(shop: Namespace) -> None:
     manifest["spec"]["containers"][0] |= {"image": catalog.PRODUCT, "securityContext": {"runAsUser": 0}}
     shop.add(claim("data"), manifest)
     assert shop.run("user", f"python3 - <<'END'{CHANGE_AFTER_COPY}END").count("detected") == 5
+
+
+@pytest.mark.usefixtures("local_pool")
+@pytest.mark.parametrize("is_running", [True, False])
+def test_replicas_get_their_local_volumes_on_different_nodes(shop: Namespace, is_running: bool) -> None:
+    def apply(storage_class: str) -> list[str]:
+        """Create the StatefulSet, and return the nodes of its pods."""
+        text = (REPOSITORY / EXAMPLE).read_text().replace("busybox:1.36", catalog.WORKLOAD)
+        manifest = yaml.safe_load(text.replace(STORAGE_CLASS, storage_class))
+        term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}}
+        affinity = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+        manifest["spec"]["template"]["spec"]["affinity"] = affinity
+        shop.apply(manifest)
+        shop.kubectl("rollout", "status", "statefulset/web", "--timeout=5m", timeout=330)
+        return [shop.get("pod", name)["spec"]["nodeName"] for name in pods]
+
+    pods = ("web-0", "web-1")
+    before = apply(STORAGE_CLASS)
+    if not is_running:
+        shop.kubectl("scale", "statefulset/web", "--replicas=0")
+        shop.kubectl("wait", "pods", "--all", "--for=delete", "--timeout=100s")
+    subjects = ["statefulset/web"] if is_running else [f"pvc/data-{name}" for name in pods]
+    run_plugin(shop, "migrate", *subjects, "--to-class", LOCAL_CLASS)
+    shop.kubectl("delete", "statefulset/web", "--cascade=orphan")
+    after = apply(LOCAL_CLASS)
+    assert len(set(after)) == 2 and (after == before or not is_running)
+    assert [shop.get("pvc", f"data-{name}")["spec"]["storageClassName"] for name in pods] == [LOCAL_CLASS] * 2
+    assert [shop.run(name, "cat /data/log") for name in pods] == ["started\n" * 2] * 2
+    await_clean_up(shop)

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import field
 from msgspec.structs import replace
 
+from curve_kube.objects.decoding import convert, decode
 from curve_kube.objects.meta import ADOPTION_ANNOTATIONS, HELM_NAMESPACE, HELM_RELEASE, Manifest
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.quantities import parse_quantity
@@ -104,7 +105,7 @@ def encode(claim: PersistentVolumeClaim) -> str:
 def parse(text: str) -> ClaimRecord:
     """Return the parts of a stored, untrusted record that are safe to restore. Raises ValueError if it is invalid."""
     try:
-        record = msgspec.json.decode(text, type=ClaimRecord)
+        record = decode(text.encode(), ClaimRecord)
     except (RecursionError, msgspec.MsgspecError) as error:
         raise ValueError(str(error)) from None
     stored = record.metadata
@@ -121,7 +122,7 @@ def parse(text: str) -> ClaimRecord:
 
 def from_live_claim(claim: Manifest) -> ClaimRecord:
     """Return the record of a PVC that is replaced in its own namespace, and so keeps its owners and annotations."""
-    record = msgspec.convert(claim, ClaimRecord)
+    record = convert(claim, ClaimRecord)
     # These describe the old volume or the old spec.
     outdated = (
         "pv.kubernetes.io/",

@@ -260,18 +260,22 @@ class KubeClient:
         version: str = "",
         subresource: str = "",
         strategic: bool = False,
+        manager: str = "",
     ) -> Manifest:
         """Apply a JSON merge patch, which replaces lists as a whole, and return the result.
 
         Args:
             version: Raise Aborted unless the object still has this resourceVersion.
             strategic: Merge lists by their keys, such as conditions by their type. Custom resources do not allow this.
+            manager: The name under which the API server records who has set the fields.
         """
         path = _object_path(kind, name, namespace)
         if version:
             changes = {**changes, "metadata": {**changes.get("metadata", {}), "resourceVersion": version}}
         content_type = "application/strategic-merge-patch+json" if strategic else "application/merge-patch+json"
-        return await self._change("PATCH", f"{path}/{subresource}" if subresource else path, changes, content_type)
+        query = {"fieldManager": manager} if manager else {}
+        path = f"{path}/{subresource}" if subresource else path
+        return await self._change("PATCH", path, changes, content_type, query)
 
     async def set_status_field(self, kind: type[KubeObject], name: str, namespace: str, key: str, value: Any) -> None:
         """Replace one field of an object's status as a whole. A merge patch would keep the old entries of its maps."""

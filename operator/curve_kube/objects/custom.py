@@ -6,6 +6,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
+from curve_kube.objects.decoding import convert
 from curve_kube.objects.meta import (
     FOREIGN_ANNOTATIONS,
     Condition,
@@ -37,7 +38,7 @@ class CustomResource(KubeObject, frozen=True):
 
     @property
     def conditions(self) -> tuple[Condition, ...]:
-        return msgspec.convert(self.status.get("conditions") or (), tuple[Condition, ...])
+        return convert(self.status.get("conditions") or (), tuple[Condition, ...])
 
 
 class AppliedMeta(ObjectMeta, frozen=True):
@@ -94,4 +95,4 @@ class CurveReplication(CustomResource, frozen=True):
 
     @property
     def settings(self) -> ReplicationSpec:
-        return msgspec.convert(self.spec, ReplicationSpec)
+        return convert(self.spec, ReplicationSpec)

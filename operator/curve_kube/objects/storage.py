@@ -143,6 +143,15 @@ class CSIDriver(KubeObject, frozen=True):
     resource: ClassVar[Resource] = Resource(_API, "CSIDriver", "csidrivers", is_namespaced=False)
 
 
+class CSIStorageCapacity(KubeObject, frozen=True):
+    """The free space that a StorageClass has on the nodes that `node_topology` selects. None selects no node."""
+
+    resource: ClassVar[Resource] = Resource(_API, "CSIStorageCapacity", "csistoragecapacities")
+    storage_class_name: str = ""
+    node_topology: LabelSelector | None = None
+    capacity: str = ""
+
+
 class AttachmentSource(Record, frozen=True):
     """The volume of a VolumeAttachment."""
 

@@ -11,12 +11,19 @@ from curve_kube.objects.pods import PodTemplate
 from curve_kube.objects.storage import PersistentVolumeClaim
 
 
+class ClaimRetention(Record, frozen=True):
+    """Whether a StatefulSet deletes the PVCs of the replicas that it no longer has."""
+
+    when_scaled: str = "Retain"
+
+
 class WorkloadSpec(Record, frozen=True):
-    """The spec of a StatefulSet or a Deployment. Only a StatefulSet has `volume_claim_templates`."""
+    """The spec of a StatefulSet or a Deployment. Only a StatefulSet has the fields about PVCs."""
 
     replicas: int = 1
     template: PodTemplate = field(default_factory=PodTemplate)
     volume_claim_templates: tuple[PersistentVolumeClaim, ...] = ()
+    persistent_volume_claim_retention_policy: ClaimRetention = field(default_factory=ClaimRetention)
 
 
 class WorkloadStatus(Record, frozen=True):

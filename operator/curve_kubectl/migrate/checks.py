@@ -27,6 +27,7 @@ from curve_kubectl.migrate.state import (
     is_being_reclaimed,
     is_reserved_for,
     lacks_node,
+    phase_of,
 )
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
@@ -40,6 +41,16 @@ def find_users(request: Request, observed: Observed) -> list[str]:
     Completed pods are included, because they also prevent the deletion of the PVC.
     """
     return [pod.name for pod in observed.pods if pod.spec.node_name and request.name in pod.claim_names]
+
+
+def find_application_node(request: Request, observed: Observed, source: PersistentVolume) -> str:
+    """Return a node on which a running pod has mounted the source, or "" if there is none or it is ambiguous."""
+    users = find_users(request, observed)
+    nodes = {pod.spec.node_name for pod in observed.pods if pod.name in users and phase_of(pod) == "Running"}
+    # Each node has its own directory for such a volume.
+    if lacks_node(source) and len(nodes) > 1:
+        return ""
+    return request.node if request.node in nodes else min(nodes, default="")
 
 
 def find_source(request: Request, observed: Observed) -> tuple[PersistentVolumeClaim, PersistentVolume]:
@@ -83,16 +94,15 @@ def check_start(request: Request, observed: Observed, claim: PersistentVolumeCla
         _check_encryption(request, observed)
         _check_unclaimed_volumes(request, observed)
         _check_size(request, claim, source)
-        if lacks_node(source) and not request.node:
+        if lacks_node(source) and not request.node and not find_application_node(request, observed, source):
             raise InvalidArgument(
                 f"cannot copy pv/{source.name}: it is a hostPath volume that does not say which node has its data",
                 todo="Name the node with --node",
             )
     _check_quotas(request, observed, claim)
-    # This comes last, so that the other checks can be run while the application is still in service.
-    if users := find_users(request, observed):
+    if request.back_to and (users := find_users(request, observed)):
         raise InUse(
-            f"cannot migrate the PVC while these pods use it: {names.abbreviate(users)}",
+            f"cannot go back to another volume while these pods use it: {names.abbreviate(users)}",
             todo="Stop them, and delete those that have completed. Before you scale down a StatefulSet, make sure that "
             "its persistentVolumeClaimRetentionPolicy.whenScaled is not Delete",
         )

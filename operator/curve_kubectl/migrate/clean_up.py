@@ -8,10 +8,12 @@ and is removed at the end. The temporary objects are kept as follows:
     target_claim   The PVC of the new volume                  kept      removed     kept        removed
     pod            The pod that copies                        kept      removed     kept        removed
     binding_pod    An idle pod that triggers provisioning     kept      removed     kept        removed
+    alias_volume   A second PersistentVolume of the source    kept      kept        kept        removed
+    alias_claim    Its PVC, for a first pass                  kept      kept        kept        removed
 
-The source stays bound so that deleting it cannot remove the record. The other three must be gone before the user's PVC
-switches to the copy, which the pod could otherwise overwrite. After a cancellation, the user's PVC returns to the
-source instead. The pod only reads that volume, so the clean-up can wait until the PVC has it and the record is gone.
+The source stays bound so that deleting it cannot remove the record. The target's PVC and the pods must be gone before
+the user's PVC switches to the copy, which the pod could otherwise overwrite. After a cancellation, the user's PVC
+returns to the source instead. The pod only reads that volume, so the clean-up can wait until the record is gone.
 """
 
 from __future__ import annotations
@@ -55,9 +57,10 @@ def plan_clean_up(observed: Observed, recorded: RecordedMigration | None) -> Ste
 
 def _list_needed(recorded: RecordedMigration) -> set[str]:
     migration = recorded.migration
+    for_source = {migration.source_claim, migration.alias_volume, migration.alias_claim}
     if _find_stage(recorded) is _Stage.SWITCHING:
-        return {migration.source_claim}
-    return {migration.source_claim, migration.target_claim, migration.pod, migration.binding_pod}
+        return for_source
+    return for_source | {migration.target_claim, migration.pod, migration.binding_pod}
 
 
 def _find_stage(recorded: RecordedMigration) -> _Stage:

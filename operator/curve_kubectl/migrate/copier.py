@@ -2,6 +2,12 @@
 
 `kubectl curve migrate` runs this program in a pod that has the old and the new volume of a PVC. It continues an earlier
 attempt on the same target. The last line of its output is the progress or the result.
+
+With `--live`, the application still writes to the source. The program then makes *live passes* until a file appears
+that says that the application has stopped, and only then the *last pass*. Without the option, that is the only pass.
+
+rsync creates and deletes files, and copies all metadata. `contents` verifies and updates the data of the files that
+exist on both sides, because rsync would either trust their modification times or read both sides completely.
 """
 
 from __future__ import annotations
@@ -16,35 +22,57 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from curve_kubectl.migrate.contents import Contents, Interrupted, Version, flush, list_files, walk
+from curve_kubectl.migrate.state import READY_REPORT, TOO_SMALL_REPORT
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace
-from curve_storage.units import MiB, format_size
+from curve_storage.units import MiB, format_quantity, format_size
 
 _REPORT_SECONDS = 5.0
+_SETTLE_SECONDS = 2.0
+"""The time between listing the files and reading them in a live pass. The coarsest ctime, of ext4, has seconds."""
+_SHORT_PASS_SECONDS = 15.0
+_MAX_PASSES_UNTIL_READY = 3
+_PAUSE_SECONDS = 30.0
+_FULL = 0.95
+"""The share of the new volume that the files may fill, so that the application can still write."""
+_BLOCK = 4096
 _BLKSSZGET = 0x1268
 """The ioctl that returns the logical sector size of a block device."""
+_KERNEL_FILE_SYSTEMS = ("ext2/ext3", "xfs")
+"""The types of Curve's block volumes, as `stat` names them. The first includes ext4."""
+_LOCAL_FILE_SYSTEMS = (*_KERNEL_FILE_SYSTEMS, "btrfs")
+"""The file systems on which `Contents` can prove that a file has not changed."""
 _RSYNC = (
-    *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--delete"),
+    *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--delete-before"),
     # These attributes belong to the node or to one kind of file system. --acls copies the POSIX ACLs among them.
     *(f"--filter=-x {name}" for name in ("system.*", "security.selinux", "trusted.SGI_*", "btrfs.*")),
 )
+_RSYNC_INCOMPLETE = (23, 24)
+"""The exit statuses for files that could not be copied or have vanished."""
 _RSYNC_PROGRESS = re.compile(r"\s*([\d,]+) +\d+% (?:.*xfr#(\d+))?")
 """Matches a line of `--info=progress2`. The groups are the bytes and the number of files copied so far."""
+_OTHER_WRITER = "Make sure that nothing else writes to the old volume"
 
 
 class _Progress:
-    """Prints a line every few seconds."""
+    """Prints a line every few seconds. Each begins with `prefix`."""
 
     def __init__(self) -> None:
+        self.prefix = ""
         self._due = 0.0
 
     def report(self, text: str) -> None:
         if time.monotonic() >= self._due:
-            print(text, flush=True)
-            self._due = time.monotonic() + _REPORT_SECONDS
+            self.announce(text)
+
+    def announce(self, text: str) -> None:
+        print(f"{self.prefix}{text}", flush=True)
+        self._due = time.monotonic() + _REPORT_SECONDS
 
 
 def _format_share(done: int, total: int) -> str:
@@ -52,165 +80,210 @@ def _format_share(done: int, total: int) -> str:
     return f"{format_size(done)} of {format_size(total)} ({done / max(total, 1):.2%})"
 
 
-def _walk(root: Path) -> Iterator[tuple[Path, os.stat_result]]:
-    """Yield the relative path and status of each directory and regular file, with one of a file's hard links."""
-    pending = [Path()]
-    linked = set()
-    while pending:
-        directory = pending.pop()
-        yield directory, (root / directory).stat()
-        with os.scandir(root / directory) as entries:
-            for entry in entries:
-                status = entry.stat(follow_symlinks=False)
-                if stat.S_ISDIR(status.st_mode):
-                    pending.append(directory / entry.name)
-                elif stat.S_ISREG(status.st_mode) and (status.st_dev, status.st_ino) not in linked:
-                    if status.st_nlink > 1:
-                        linked.add((status.st_dev, status.st_ino))
-                    yield directory / entry.name, status
+def _file_system_of(path: Path) -> str:
+    return subprocess.run(
+        ["stat", "--file-system", "--format=%T", path], check=True, capture_output=True, text=True
+    ).stdout.strip()
 
 
-def _flush(descriptor: int) -> None:
-    """Make a file durable, and drop it from the kernel's cache, so that the verification reads what was stored."""
-    os.fsync(descriptor)
-    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+def _refuse_size(cause: str, needed: int) -> NoSpace:
+    enough = format_quantity((needed * 5 // 4 // MiB + 64) * MiB)
+    return NoSpace(f"{TOO_SMALL_REPORT}: {cause}", todo=f"Cancel the migration, and start it with --size {enough}")
 
 
-def _measure(source: Path) -> tuple[int, int, int]:
-    """Return the number of regular files, the sum of their sizes, and that sum without their holes."""
-    files = size = allocated = 0
-    progress = _Progress()
-    for _, status in _walk(source):
-        if stat.S_ISREG(status.st_mode):
-            files += 1
-            size += status.st_size
-            allocated += min(status.st_size, status.st_blocks * 512)
-        progress.report(f"counting the files: {files} so far")
-    return files, size, allocated
+def _run_rsync(source: Path, target: Path, *options: str, is_live: bool = False) -> Iterator[str]:
+    """Yield the lines of rsync's output. Raises CurveError with the first error that it has reported.
 
-
-def _run_rsync(source: Path, target: Path, *options: str) -> Iterator[str]:
-    """Yield the lines of rsync's output. Raises CurveError with the first error that it has reported."""
+    While the source `is_live`, files change under rsync. Its errors are then left to the last pass, unless they would
+    certainly recur.
+    """
     command = [*_RSYNC, *options, f"{source}/", f"{target}/"]
-    cause = ""
+    cause = full = denied = ""
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", env={**os.environ, "LC_ALL": "C"}
     ) as process:
         for line in process.stdout or ():
-            if line.startswith(("rsync", "file has vanished")):
-                print(line, end="", flush=True)
-                # Keep the first error, unless it is a broken pipe, which only shows that another rsync process failed.
-                if not cause or "Broken pipe" in cause:
-                    cause = line.strip()
-            else:
+            if not line.startswith(("rsync", "file has vanished")):
                 yield line.rstrip("\n")
-    if any(os.strerror(number) in cause for number in (errno.ENOSPC, errno.EDQUOT)):
-        raise NoSpace(
-            f"the new volume is full: {cause}", todo="Cancel the migration, and start it with a larger --size"
-        )
-    if process.returncode:
-        raise CurveError(cause or f"rsync has exited with the status {process.returncode}")
-
-
-class _Verifier:
-    """Compares files of `size` bytes in total with their copies, and reports its progress."""
-
-    def __init__(self, size: int) -> None:
-        self._progress = _Progress()
-        self._size = size
-        self._files = self._done = 0
-
-    def is_same(self, original: BinaryIO, copy: BinaryIO) -> bool:
-        """Make `copy` durable, and return whether it begins with all of `original`."""
-        _flush(copy.fileno())
-        self._files += 1
-        while True:
-            self._progress.report(f"verifying: {_format_share(self._done, self._size)}, in file {self._files}")
-            piece = original.read(MiB)
-            if not piece or piece != copy.read(len(piece)):
-                # The files match if the loop ended at the end of `original`, and not at a difference.
-                return not piece
-            self._done += len(piece)
-
-
-def verify_contents(source: Path, target: Path, size: int) -> None:
-    """Sync the copy in `target` to disk, and compare the contents of its files with those in `source`.
-
-    `size` is the total size of the files in bytes.
-
-    Raises:
-        Corruption: Files differ. Their copies are truncated, so that the next attempt does not skip them.
-    """
-    verifier = _Verifier(size)
-    different = 0
-    first = ""
-    for path, status in _walk(source):
-        if stat.S_ISDIR(status.st_mode):
-            descriptor = os.open(target / path, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
-            continue
-        with (source / path).open("rb") as original, (target / path).open("rb") as copy:
-            if not verifier.is_same(original, copy):
-                # rsync skips a file whose size and time match, so it would never repair this one.
-                os.truncate(target / path, 0)
-                different = different + 1
-                first = first or str(path)
-    if different:
-        raise Corruption(
-            f"{different} file(s) differ from their copies, such as {first!r}",
-            todo="Make sure that nothing else writes to the old volume",
-        )
+                continue
+            if not is_live:
+                print(line, end="", flush=True)
+            # Keep the first error, unless it is a broken pipe, which only shows that another rsync process failed.
+            if not cause or "Broken pipe" in cause:
+                cause = line.strip()
+            if any(os.strerror(number) in line for number in (errno.ENOSPC, errno.EDQUOT)):
+                full = line.strip()
+            if any(os.strerror(number) in line for number in (errno.EACCES, errno.EIO)):
+                denied = line.strip()
+    if full:
+        raise OSError(errno.ENOSPC, full)
+    if denied or (process.returncode and not (is_live and process.returncode in _RSYNC_INCOMPLETE)):
+        raise CurveError(denied or cause or f"rsync has exited with the status {process.returncode}")
 
 
 def verify_metadata(source: Path, target: Path) -> None:
     """Compare the names, types, sizes, times, owners, modes, links, ACLs and attributes. Raises Corruption."""
-    print("verifying the metadata", flush=True)
     first = ""
     for line in _run_rsync(source, target, "--dry-run", "--itemize-changes"):
         first = first or line
     if first:
-        raise Corruption(
-            f"the metadata of the copy differs, and rsync would change {first!r}",
-            todo="Make sure that nothing else writes to the old volume",
+        raise Corruption(f"the metadata of the copy differs, and rsync would change {first!r}", todo=_OTHER_WRITER)
+
+
+class TreeCopy:
+    """Makes the directory `target` equal to `source`. Its methods raise CurveError or OSError."""
+
+    def __init__(self, source: Path, target: Path) -> None:
+        self._source = source
+        self._target = target
+        self._progress = _Progress()
+        self._is_local = _file_system_of(source) in _LOCAL_FILE_SYSTEMS
+        self._contents = Contents(source, target, is_local=self._is_local)
+        # The bytes without holes of each distinct file in the latest listing.
+        self._allocated: dict[Version, int] = {}
+
+    def follow(self, has_stopped: Callable[[], bool]) -> None:
+        """Make live passes until the application has stopped. Report when little is left for the last pass."""
+        with suppress(Interrupted):
+            for _ in range(_MAX_PASSES_UNTIL_READY):
+                if (seconds := self._time_live_pass(has_stopped)) < _SHORT_PASS_SECONDS:
+                    break
+            # Other PVCs of the application may take much longer, and the changes must not pile up meanwhile.
+            self._progress.prefix = f"{READY_REPORT}: "
+            while True:
+                self._progress.announce("waiting for the application to stop")
+                _pause(max(_PAUSE_SECONDS, seconds), has_stopped)
+                seconds = self._time_live_pass(has_stopped)
+
+    def _time_live_pass(self, has_stopped: Callable[[], bool]) -> float:
+        started = time.monotonic()
+        self.make_live_pass(has_stopped, _SETTLE_SECONDS)
+        return time.monotonic() - started
+
+    def make_live_pass(self, has_stopped: Callable[[], bool], settle_seconds: float) -> None:
+        """Copy and verify what the source holds while it changes. Raises Interrupted once `has_stopped` is true."""
+        # rsync must leave existing files alone, or `Contents` would no longer know what they hold.
+        self._copy(self._list(is_live=True), "--ignore-existing", is_live=True)
+        files = self._list(is_live=True)
+        _pause(settle_seconds, has_stopped)
+        self._sync_target()
+        self._update(files, is_live=True, has_stopped=has_stopped)
+
+    def make_last_pass(self, *, require_files: bool = False) -> str:
+        """Complete and verify the copy of a source that no longer changes, and return a summary.
+
+        With `require_files`, a source without a regular file is an error. On a node that does not have the data of a
+        hostPath volume, the kubelet creates an empty directory.
+        """
+        self._progress.prefix = ""
+        self._progress.announce("copying what the new volume lacks")
+        files = self._list(is_live=False)
+        if require_files and not files:
+            raise FailedPrecondition(
+                "the hostPath volume has no files on this node, so its data is probably on another one",
+                todo="Cancel the migration, and start it with another --node. If the volume is empty on every node, "
+                "create a new PVC instead",
+            )
+        read_before = self._contents.bytes_read
+        # The first update gives the existing files their sizes and times, so that rsync does not copy them again.
+        # The second one verifies the files that rsync has added.
+        self._update(files, is_live=False)
+        self._copy(files, is_live=False)
+        self._sync_target()
+        self._update(files, is_live=False)
+        self._progress.announce("verifying the metadata")
+        verify_metadata(self._source, self._target)
+        self._sync_target(with_each_file=True)
+        if self._summarize(self._list(is_live=False)) != self._summarize(files):
+            raise Corruption("files have changed during the last pass of the copy", todo=_OTHER_WRITER)
+        distinct = self._allocated
+        return (
+            f"copied and verified {len(distinct)} file(s) with {format_size(sum(each.size for each in distinct))}. "
+            f"The last pass has read {format_size(self._contents.bytes_read - read_before)}"
         )
 
+    def _summarize(self, files: Mapping[str, Version]) -> Mapping[str, object]:
+        """Return what shows a change of the files. Some FUSE file systems make up their inode numbers and ctimes."""
+        return files if self._is_local else {path: (each.size, each.mtime) for path, each in files.items()}
 
-def copy_tree(source: Path, target: Path, *, require_files: bool = False) -> str:
+    def _list(self, *, is_live: bool) -> dict[str, Version]:
+        files = {}
+        self._allocated = {}
+        for path, version, allocated in list_files(self._source, is_live=is_live):
+            files[path] = version
+            self._allocated[version] = allocated
+            self._progress.report(f"counting the files: {len(files)} so far")
+        return files
+
+    def _copy(self, files: Mapping[str, Version], *options: str, is_live: bool) -> None:
+        size = sum(each.size for each in self._allocated)
+        allocated = sum(self._allocated.values())
+        needed = sum(-(-each // _BLOCK) * _BLOCK for each in self._allocated.values())
+        space = os.statvfs(self._target)
+        capacity = space.f_blocks * space.f_frsize
+        # After a live pass, a copy that fits at all is better than a failure while the application is stopped.
+        if needed > capacity * (1 if self._contents.bytes_read and not is_live else _FULL):
+            raise _refuse_size(f"the files need {format_size(needed)}, and it holds {format_size(capacity)}", needed)
+        # With --sparse, rsync writes in small pieces, which is slow on a shared file system.
+        sparse = ["--sparse"] if size - allocated >= MiB else []
+        # With --inplace, an interrupted copy of a large file is continued.
+        options = (*options, *sparse, "--inplace", "--info=progress2")
+        for line in _run_rsync(self._source, self._target, *options, is_live=is_live):
+            if match := _RSYNC_PROGRESS.match(line):
+                share = _format_share(min(int(match[1].replace(",", "")), size), size)
+                self._progress.report(f"copying: {share}" + (f", {match[2]} of {len(files)} files" if match[2] else ""))
+
+    def _update(
+        self, files: Mapping[str, Version], *, is_live: bool, has_stopped: Callable[[], bool] = lambda: False
+    ) -> None:
+        before = self._contents.bytes_read
+
+        def report(number: int) -> None:
+            if has_stopped():
+                raise Interrupted
+            self._progress.report(f"verifying: {(self._contents.bytes_read - before) // MiB} MiB, in file {number}")
+
+        self._contents.update(files, report, is_live=is_live)
+
+    def _sync_target(self, *, with_each_file: bool = False) -> None:
+        # This is much faster than an fsync of each file, but does not reach a FUSE file system.
+        subprocess.run(["sync", "--file-system", self._target], check=True)
+        if with_each_file and _file_system_of(self._target) not in _KERNEL_FILE_SYSTEMS:
+            for number, (path, status) in enumerate(walk(self._target)):
+                if stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode):
+                    descriptor = os.open(self._target / path, os.O_RDONLY)
+                    try:
+                        os.fsync(descriptor)
+                    finally:
+                        os.close(descriptor)
+                self._progress.report(f"syncing the files: {number} so far")
+
+
+def _pause(seconds: float, has_stopped: Callable[[], bool]) -> None:
+    """Wait for some time. Raises Interrupted as soon as the application has stopped."""
+    deadline = time.monotonic() + seconds
+    while not has_stopped():
+        if time.monotonic() >= deadline:
+            return
+        time.sleep(0.1)
+    raise Interrupted
+
+
+def copy_tree(source: Path, target: Path, *, stop_file: Path | None = None, require_files: bool = False) -> str:
     """Make the directory `target` equal to `source`, and return a summary. Raises CurveError or OSError.
 
-    With `require_files`, a source without a regular file is an error. On a node that does not have the data of a
-    hostPath volume, the kubelet creates an empty directory.
+    With `stop_file`, the application writes to the source until that file exists.
     """
-    files, size, allocated = _measure(source)
-    if require_files and not files:
-        raise FailedPrecondition(
-            "the hostPath volume has no files on this node, so its data is probably on another one",
-            todo="Cancel the migration, and start it with another --node. If the volume is empty on every node, create "
-            "a new PVC instead",
-        )
-    space = os.statvfs(target)
-    if allocated > space.f_blocks * space.f_frsize:
-        raise NoSpace(
-            f"the files need {format_size(allocated)}, but the new volume holds "
-            f"{format_size(space.f_blocks * space.f_frsize)}",
-            todo="Cancel the migration, and start it with a larger --size",
-        )
-    # With --sparse, rsync writes in small pieces, which is slow on a shared file system.
-    sparse = ["--sparse"] if size - allocated >= MiB else []
-    progress = _Progress()
-    # With --inplace, a repeated copy needs no space for a second version of a large file.
-    for line in _run_rsync(source, target, *sparse, "--inplace", "--info=progress2"):
-        if match := _RSYNC_PROGRESS.match(line):
-            share = _format_share(min(int(match[1].replace(",", "")), size), size)
-            progress.report(f"copying: {share}" + (f", {match[2]} of {files} files" if match[2] else ""))
-    # This is much faster than the fsync of each file that follows, but does not reach a FUSE file system.
-    subprocess.run(["sync", "--file-system", target], check=True)
-    verify_contents(source, target, size)
-    verify_metadata(source, target)
-    return f"copied and verified {files} file(s) with {format_size(size)}"
+    copy = TreeCopy(source, target)
+    try:
+        if stop_file:
+            copy.follow(stop_file.exists)
+        return copy.make_last_pass(require_files=require_files)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        space = os.statvfs(target)
+        raise _refuse_size(error.strerror or "", space.f_blocks * space.f_frsize) from error
 
 
 def _sector_size(device: BinaryIO) -> int:
@@ -244,14 +317,15 @@ def copy_device(source: Path, target: Path) -> str:
                 copy.write(piece)
             progress.report(f"copying: {_format_share(offset, size)}")
         copy.flush()
-        original.seek(0)
-        copy.seek(0)
         # Drop the cached source too, so that the comparison reads both sides from their storage.
-        _flush(original.fileno())
-        if not _Verifier(size).is_same(original, copy):
-            raise Corruption(
-                "the device differs from its copy", todo="Make sure that nothing else writes to the old volume"
-            )
+        for device in (original, copy):
+            device.seek(0)
+            flush(device.fileno())
+        for offset in range(0, size, MiB):
+            progress.report(f"verifying: {_format_share(offset, size)}")
+            piece = original.read(MiB)
+            if piece != copy.read(len(piece)):
+                raise Corruption("the device differs from its copy", todo=_OTHER_WRITER)
     return f"copied and verified {format_size(size)}"
 
 
@@ -261,12 +335,14 @@ def main() -> None:
     parser.add_argument("source", type=Path)
     parser.add_argument("target", type=Path)
     parser.add_argument("--require-files", action="store_true")
+    parser.add_argument("--live", type=Path, metavar="STOP_FILE")
     arguments = parser.parse_args()
+    source, target = arguments.source, arguments.target
     try:
-        if arguments.source.is_dir():
-            print(copy_tree(arguments.source, arguments.target, require_files=arguments.require_files))
+        if source.is_dir():
+            print(copy_tree(source, target, stop_file=arguments.live, require_files=arguments.require_files))
         else:
-            print(copy_device(arguments.source, arguments.target))
+            print(copy_device(source, target))
     except (CurveError, OSError, subprocess.CalledProcessError) as error:
         print(error)
         sys.exit(1)

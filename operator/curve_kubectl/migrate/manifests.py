@@ -5,6 +5,9 @@ again, bound to the *destination*: normally the target, but an earlier volume if
 module `plan` chooses these steps.
 
 The pod that copies runs in Curve's namespace, so it reaches the source and the target through two temporary PVCs there.
+For a first pass, the source must stay with the user's PVC. The pod then reads through the *alias*, a second
+PersistentVolume for the same storage. Kubernetes identifies a CSI volume by its handle, so it attaches and stages the
+two as one, as it does for two pods with the same PVC.
 
 A `Request` is what the user has asked for, and its `key` is a hash of the PVC's namespace and name. A `Migration` is
 the stored record of the work, and its `claim` is the original PVC as `summarize_claim` has returned it.
@@ -20,16 +23,19 @@ from msgspec.structs import replace
 
 from curve_kube import claim_record
 from curve_kube.claim_record import ClaimRecord
+from curve_kube.objects.decoding import convert
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.storage import PersistentVolume
-from curve_kubectl.migrate.state import Migration, Request, class_of, lacks_node
+from curve_kubectl.migrate.state import STOP_FILE, Migration, Request, class_of, lacks_node
 from curve_operator import names
+from curve_operator.inventory import parse_bytes
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
 from curve_storage.telemetry.claims import NO_BACKUP, RESTORE_FROM
+from curve_storage.units import MiB, format_quantity
 
 ATTRIBUTES_CLASS = "volumeAttributesClassName"
-_CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
-"""What root needs to read and reproduce any file. Without SYS_ADMIN, the attributes `trusted.*` are invisible."""
+_CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "LEASE", "MKNOD", "SETFCAP", "SYS_ADMIN")
+"""What root needs to read and reproduce any file. SYS_ADMIN shows the attributes `trusted.*`, and LEASE the writers."""
 
 
 def summarize_claim(claim: Manifest) -> dict[str, Any]:
@@ -66,7 +72,7 @@ def build_final_claim(
 
     Owners whose UIDs are in `deleted_owners` are omitted, or the garbage collector could delete the PVC at once.
     """
-    record = msgspec.convert(migration.claim, ClaimRecord)
+    record = convert(migration.claim, ClaimRecord)
     owners = [each for each in migration.owners if each["uid"] not in deleted_owners]
     record = replace(record, metadata=replace(record.metadata, owner_references=owners))
     size = claim_record.fit_size(migration.size or record.size, capacity_of(destination))
@@ -75,9 +81,48 @@ def build_final_claim(
 
 
 def build_source_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:
-    """Return the temporary PVC through which the pod reads the source."""
+    """Return the temporary PVC that holds the source. Without a first pass, the pod reads through it."""
     metadata = _temporary_metadata(request, migration.source_claim)
     return _build_claim(metadata, migration, capacity_of(source), **_binding_fields(source))
+
+
+def can_have_alias(source: Manifest) -> bool:
+    """Return whether a second pod on the node can mount the storage of a PersistentVolume through an alias."""
+    spec = source["spec"]
+    # The kubelet maps a raw device under the name of its PersistentVolume, and a first pass would not shorten its stop.
+    if spec.get("volumeMode") == "Block" or "ReadWriteOncePod" in spec["accessModes"]:
+        return False
+    # The kubelet would mount a device once for each PersistentVolume, and refuse to unmount either.
+    if "local" in spec:
+        return not spec["local"].get("fsType") and not spec["local"]["path"].startswith("/dev/")
+    return any(kind in spec for kind in ("csi", "hostPath", "nfs"))
+
+
+def build_alias_volume(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:
+    """Return the alias of the source. It names no provisioner and is retained, so its deletion deletes no data."""
+    metadata = _temporary_metadata(request, migration.alias_volume)
+    del metadata["namespace"]
+    spec = {key: value for key, value in source["spec"].items() if key != ATTRIBUTES_CLASS} | {
+        "claimRef": {"namespace": request.curve_namespace, "name": migration.alias_claim},
+        "persistentVolumeReclaimPolicy": "Retain",
+        "storageClassName": "",
+    }
+    return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+
+
+def build_alias_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:
+    """Return the temporary PVC through which the pod reads while the user's PVC still has the source."""
+    metadata = _temporary_metadata(request, migration.alias_claim)
+    # The source may be expanded after the alias has been created, so this asks only for the original size.
+    size = claim_record.fit_size(migration.claim["spec"]["resources"]["requests"]["storage"], capacity_of(source))
+    return _build_claim(metadata, migration, size, volumeName=migration.alias_volume, storageClassName="")
+
+
+def _choose_target_size(migration: Migration, source: PersistentVolume) -> str:
+    if not migration.is_enlarged:
+        return migration.size or capacity_of(source)
+    # This covers the journal and the metadata of a file system, even if all files are tiny.
+    return format_quantity((parse_bytes(capacity_of(source)) * 5 // 4 // MiB + 64) * MiB)
 
 
 def build_target_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:
@@ -93,7 +138,7 @@ def build_target_claim(request: Request, migration: Migration, source: Persisten
     metadata["annotations"][MIGRATION_SOURCE_KEY] = source.name
     # It must be empty, so it need not wait until the backups of a former cluster can be listed.
     metadata["annotations"][RESTORE_FROM] = NO_BACKUP
-    return _build_claim(metadata, migration, migration.size or capacity_of(source), **spec)
+    return _build_claim(metadata, migration, _choose_target_size(migration, source), **spec)
 
 
 def build_copy_pod(
@@ -101,9 +146,13 @@ def build_copy_pod(
 ) -> dict[str, Any]:
     """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
+    if migration.has_first_pass:
+        command.append(f"--live={STOP_FILE}")
     # If a hostPath volume does not name its node, the pod may run on the wrong one and see an empty directory there.
     # The option makes the copy fail in that case, instead of migrating the PVC to an empty volume.
-    pod = _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))
+    elif lacks_node(source):
+        command.append("--require-files")
+    pod = _build_pod(request, migration, migration.pod, command)
     # The pod's success counts only for this volume, and not for one that has replaced it since.
     pod["metadata"]["annotations"][MIGRATION_TARGET_KEY] = target_name
     return pod
@@ -139,7 +188,7 @@ def _build_pod(request: Request, migration: Migration, name: str, command: list[
             {"name": "source", "mountPath": "/source", "readOnly": True},
             {"name": "target", "mountPath": "/target"},
         ]
-    claims = {"source": migration.source_claim, "target": migration.target_claim}
+    claims = {"source": migration.read_claim, "target": migration.target_claim}
     volumes = [{"name": each, "persistentVolumeClaim": {"claimName": claim}} for each, claim in claims.items()]
     spec = {**request.pod_spec, "containers": [container], "volumes": volumes}
     if migration.node:

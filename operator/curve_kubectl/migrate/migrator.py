@@ -13,10 +13,12 @@ any later command finds them.
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Any
 
 from curve_kube import selectors
@@ -30,30 +32,72 @@ from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, 
 from curve_kubectl import recreate
 from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
+from curve_kubectl.migrate.checks import find_users
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.state import Observed, Request, class_of, find_migration, phase_of
+from curve_kubectl.migrate.state import STOP_FILE, Observed, Request, class_of, find_migration, phase_of
 from curve_kubectl.migrate.steps import Step, explain_cancelling
+from curve_kubectl.processes import Container
 from curve_operator import own_pods
-from curve_operator.names import MIGRATION_KEY
+from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.cli.terminal import say
 from curve_storage.errors import Aborted, AlreadyExists, CurveError, DeadlineExceeded, NotFound, PermissionDenied
+from curve_storage.untrusted import operand
 
+_MIN_POLL_SECONDS = 0.25
+_POD_POLL_SECONDS = 0.5
 _MAX_POLL_SECONDS = 5.0
 _RETRY_SECONDS = 30.0
 """How long failing requests are repeated. A ResourceQuota, for example, still counts a PVC just after its deletion."""
 HOW_TO_CONTINUE = "Repeat the command to continue"
+_OUTPUT_LOCK = threading.Lock()
+
+
+def report(*lines: str, err: bool = True) -> None:
+    """Print lines without mixing them with those of another thread."""
+    with _OUTPUT_LOCK:
+        say(*lines, err=err)
+
+
+def _has_switched(observed: Observed) -> bool:
+    """Return whether a migration has ended, without leaving the user a choice between two volumes."""
+    is_diverged = any(MIGRATION_DIVERGED_KEY in each.metadata.annotations for each in observed.labelled)
+    return not (find_migration(observed.labelled) or is_diverged) and observed.volume_of(observed.claim) is not None
+
+
+class Goal(Enum):
+    """How far `Migrator.run` goes."""
+
+    READY = auto()
+    """The next step needs the application to stop."""
+    SWITCHED = auto()
+    """The PVC has its destination, so the application can start. Temporary objects may be left."""
+    DONE = auto()
 
 
 class Migrator:
     """Moves one PVC to another volume. All progress is stored in Kubernetes, so a later command can resume it.
 
-    `drivers` says for each of Curve's CSI drivers whether it is the file system driver.
+    `drivers` says for each of Curve's CSI drivers whether it is the file system driver. Another thread can set
+    `interrupted` to make `run` give up.
+
+    Attributes:
+        request: What the user has asked for.
+        is_done: Whether `run` has seen the end of the migration.
+        has_first_pass: Whether the latest record says that the copy begins while the application runs.
     """
 
-    def __init__(self, kubectl: Kubectl, request: Request, drivers: Mapping[str, bool]) -> None:
+    def __init__(
+        self,
+        kubectl: Kubectl,
+        request: Request,
+        drivers: Mapping[str, bool],
+        interrupted: threading.Event | None = None,
+    ) -> None:
+        self.is_done = self.has_first_pass = False
+        self._interrupted = interrupted or threading.Event()
         self._curve = kubectl.in_namespace(request.curve_namespace)
         self._user = kubectl.in_namespace(request.namespace)
-        self._request = request
+        self.request = request
         self._drivers = drivers
         self._selector = selectors.match_labels({MIGRATION_KEY: request.key})
         # True until this command has seen a record. Only while it is true may it start a migration or repeat a failed
@@ -61,25 +105,51 @@ class Migrator:
         self._is_new_command = True
         self._last_report = ""
 
-    def run(self, timeout: float) -> str:
-        """Take steps until the migration has ended, and return its summary.
+    def check(self) -> None:
+        """Raise CurveError if the migration has yet to begin and would be refused. This changes nothing."""
+        with self._naming_claim():
+            observed = self.observe()
+            if find_migration(observed.labelled) is None:
+                self._check_admission(self.choose(observed))
+
+    @contextmanager
+    def _naming_claim(self) -> Iterator[None]:
+        try:
+            yield
+        except CurveError as error:
+            where = f"{self.request.namespace}/{self.request.name}"
+            raise type(error)(error.what, where=where, todo=error.todo) from error
+
+    def run(self, timeout: float, goal: Goal = Goal.DONE) -> None:
+        """Take steps until the goal has been reached. If the migration has ended, print its summary.
 
         Raises:
             DeadlineExceeded: Nothing new has happened for `timeout` seconds.
             CurveError: The migration cannot begin or continue.
         """
+        with self._naming_claim():
+            last = self._take_steps(timeout, goal)
+        self.is_done = last.action == "done"
+        if self.is_done:
+            report(*last.message.split("\n"), err=False)
+        else:
+            self._report(last.message)
+
+    def _take_steps(self, timeout: float, goal: Goal) -> Step:
         seen: set[str] = set()
         # `progressed` is the time of the last new message, and `succeeded` that of the last step without an error.
-        progressed = succeeded = time.monotonic()
-        while True:
+        progressed = succeeded = acted = time.monotonic()
+        while not self._interrupted.is_set():
             try:
                 observed = self.observe()
             except CurveError as error:
                 self._pause_after(error, succeeded)
                 continue
-            step = self.choose(observed)
-            if step.action == "done":
-                return step.message
+            if goal is Goal.SWITCHED and not self._is_new_command and _has_switched(observed):
+                return Step("ready", "pods can use the PVC again")
+            step = self.choose(observed, until_ready=goal is Goal.READY)
+            if step.action in ("ready", "done"):
+                return step
             self._check_admission(step)
             text = f"{step.message} {step.warning}".strip()
             self._report(text)
@@ -97,14 +167,44 @@ class Migrator:
             except CurveError as error:
                 self._pause_after(error, succeeded)
                 continue
-            if step.action == "wait":
-                time.sleep(_MAX_POLL_SECONDS if observed.pod_report or observed.pod_warning else 1.0)
+            if step.action == "wait" and goal is Goal.SWITCHED and self._await_pods(observed):
+                acted = time.monotonic()
+            elif step.action == "wait":
+                # The application may be stopped, so a wait must not last much longer than what it waits for.
+                self._interrupted.wait(min(_MIN_POLL_SECONDS + (time.monotonic() - acted) / 20, _MAX_POLL_SECONDS))
+            else:
+                acted = time.monotonic()
             succeeded = time.monotonic()
+        raise Aborted("the command has been interrupted", todo=HOW_TO_CONTINUE)
 
-    def choose(self, observed: Observed) -> Step:
+    def _await_pods(self, observed: Observed) -> bool:
+        """Wait briefly for the application's pods or the copy to end. Return False if neither is running.
+
+        This polls with one request instead of a whole observation, which would slow down a small cluster.
+        """
+        users = find_users(self.request, observed)
+        running = [each for each in observed.temporary_pods.values() if phase_of(each) == "Running"]
+        if not (users or running):
+            return False
+
+        def has_changed() -> bool:
+            if users:
+                return find_users(self.request, replace(observed, pods=self._user.list(Pod))) != users
+            return self._curve.get(Pod, running[0].name) != running[0]
+
+        deadline = time.monotonic() + _MAX_POLL_SECONDS
+        # The next observation reports an error that persists.
+        with suppress(CurveError):
+            while not self._interrupted.wait(_POD_POLL_SECONDS) and not has_changed() and time.monotonic() < deadline:
+                pass
+        return True
+
+    def choose(self, observed: Observed, *, until_ready: bool = False) -> Step:
         """Return the next step of the migration. Raises CurveError if it cannot begin or continue."""
-        step = choose_step(self._request, observed, is_new_command=self._is_new_command)
-        self._is_new_command = self._is_new_command and find_migration(observed.labelled) is None
+        step = choose_step(self.request, observed, is_new_command=self._is_new_command, until_ready=until_ready)
+        if found := find_migration(observed.labelled):
+            self._is_new_command = False
+            self.has_first_pass = found.migration.has_first_pass
         return step
 
     def observe(self) -> Observed:
@@ -131,7 +231,7 @@ class Migrator:
         # observation carries an outdated version of the volume and fails, instead of undoing the binding.
         if found := find_migration(labelled):
             add_volume(found.migration.destination)
-        manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
+        manifest = self._user.get_manifest(PersistentVolumeClaim, self.request.name)
         claim = None if manifest is None else from_manifest(PersistentVolumeClaim, manifest)
         labelled_pods = self._curve.list(Pod, labels=self._selector)
         temporary_pods = {each.name: each for each in labelled_pods if own_pods.is_own(each, self._curve.namespace)}
@@ -146,13 +246,20 @@ class Migrator:
             if claim is None:
                 deleted = [each["uid"] for each in migration.owners if self._is_owner_deleted(each)]
                 observed = replace(observed, deleted_owners=deleted)
+            if migration.has_first_pass and migration.alias_volume not in volumes:
+                source = self._user.get_manifest(PersistentVolume, found.source.name)
+                observed = replace(observed, source_manifest=source)
             # The binding pod is an idle one that makes a class with WaitForFirstConsumer provision the new volume.
             pod = temporary_pods.get(migration.pod) or temporary_pods.get(migration.binding_pod)
             return self._add_report(observed, pod) if pod and not migration.destination else observed
+        if not self._is_new_command:
+            return observed
         # No migration is recorded, so read what `checks` needs to decide whether one may begin. That includes unclaimed
         # volumes, because Kubernetes would bind one of those instead of provisioning a new one.
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
+        if volume := observed.volume_of(claim):
+            observed = replace(observed, source_manifest=self._user.get_manifest(PersistentVolume, volume.name))
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
         classes = {each.name: each for each in self._user.list(StorageClass)}
         quotas = self._user.list(ResourceQuota)
@@ -161,7 +268,7 @@ class Migrator:
 
     def _loses_encryption(self, observed: Observed) -> bool:
         source = observed.volume_of(observed.claim)
-        target_class = observed.classes.get(self._request.to_class)
+        target_class = observed.classes.get(self.request.to_class)
         if source is None or target_class is None:
             return False
 
@@ -210,7 +317,7 @@ class Migrator:
         `step.planned` lists those objects. A dry run of each reveals a refusal before anything has been changed.
         """
         for item in step.planned:
-            replaces_original = item["metadata"]["name"] == self._request.name
+            replaces_original = item["metadata"]["name"] == self.request.name
             try:
                 self._client_for(item).create(item, dry_run=True)
             except CurveError as error:
@@ -230,17 +337,23 @@ class Migrator:
 
         The step has no effect if the object has changed since it was read. Raises CurveError.
         """
-        if step.action in ("wait", "done"):
+        if step.action in ("wait", "ready", "done"):
             return
         item = step.subject
         client = self._client_for(step.subject)
         if step.action == "create":
             # A missing namespace is an error, unlike a missing object below.
             with suppress(AlreadyExists):
-                if (client.namespace, item["metadata"]["name"]) == (self._request.namespace, self._request.name):
+                if (client.namespace, item["metadata"]["name"]) == (self.request.namespace, self.request.name):
                     recreate.create_claim(client, item)
                 else:
                     client.create(item)
+            return
+        if step.action == "signal":
+            # The pod may have ended since it was read, after an earlier signal. The next observation shows that.
+            container = Container(item["metadata"]["name"], "copy", client.namespace)
+            client.execute(container, ["touch", operand(STOP_FILE)])
+            self._interrupted.wait(_MIN_POLL_SECONDS)
             return
         if step.action == "hand over":
             recreate.hand_over(client, item["metadata"]["name"])
@@ -248,7 +361,7 @@ class Migrator:
         # The object has changed or is gone. The next observation shows that, and leads to another step.
         with suppress(Aborted, NotFound):
             if step.action == "patch":
-                client.patch(PersistentVolume, item["metadata"]["name"], step.patch)
+                client.patch(find_kind("v1", item["kind"]), item["metadata"]["name"], step.patch)
             else:
                 metadata = item["metadata"]
                 client.call(
@@ -268,15 +381,15 @@ class Migrator:
         if is_hopeless or time.monotonic() - succeeded > _RETRY_SECONDS:
             raise type(error)(f"{error.where}: {error.what}", todo=error.todo or HOW_TO_CONTINUE) from error
         self._report(f"retrying after an error: {error}")
-        time.sleep(2.0)
+        self._interrupted.wait(2.0)
 
     def _explain_cancelling(self, observed: Observed) -> str:
         found = find_migration(observed.labelled)
         return (
-            f". {explain_cancelling(self._request, found.source)}" if found and not found.migration.destination else ""
+            f". {explain_cancelling(self.request, found.source)}" if found and not found.migration.destination else ""
         )
 
     def _report(self, message: str) -> None:
         if message != self._last_report:
             self._last_report = message
-            say(f"{self._request.namespace}/{self._request.name}: {message}", err=True)
+            report(f"{self.request.namespace}/{self.request.name}: {message}")

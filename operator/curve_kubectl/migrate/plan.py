@@ -5,8 +5,8 @@ migration. The *destination* is the volume that the PVC ends up with: a verified
 `--back-to`, or the source itself after a cancellation. There are three stages:
 
 1. `plan_start` writes the record, and *reserves* the source for a temporary PVC by changing its `claimRef`. The user's
-   PVC thereby loses its volume, so no pod can write to the source.
-2. `plan_copy` copies the data, and records the destination.
+   PVC thereby loses its volume, so no pod can write to the source. While pods use the PVC, it only writes the record.
+2. `plan_copy` copies the data, reserves the source before the last pass if need be, and records the destination.
 3. `plan_switch` creates the PVC again, bound to the destination, and removes the record.
 
 This module finds the stage, and handles cancellations and interference by others.
@@ -14,11 +14,13 @@ This module finds the stage, and handles cancellations and interference by other
 
 from __future__ import annotations
 
+import dataclasses
 from enum import Enum, auto
 
 from msgspec.structs import replace
 
 from curve_kube.objects.storage import PersistentVolume
+from curve_kubectl.migrate import checks
 from curve_kubectl.migrate.clean_up import plan_clean_up
 from curve_kubectl.migrate.stage_copy import plan_copy
 from curve_kubectl.migrate.stage_start import plan_start
@@ -26,6 +28,7 @@ from curve_kubectl.migrate.stage_switch import plan_switch
 from curve_kubectl.migrate.state import (
     Migration,
     Observed,
+    RecordedMigration,
     Request,
     claim_ref_of,
     find_migration,
@@ -54,17 +57,20 @@ class _Destination(Enum):
     """The recorded volume has been deleted or given to another PVC."""
 
 
-def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
+def choose_step(request: Request, observed: Observed, *, is_new_command: bool, until_ready: bool = False) -> Step:
     """Return the next step in the migration of a PVC, given the current Kubernetes objects.
 
     Args:
         is_new_command: Whether this command has not seen the record of a migration yet. Only then does it start one or
             repeat a failed copy, so that it neither loops nor restarts what another command has cancelled.
+        until_ready: Whether to go only as far as is possible while the application runs.
 
     Raises:
         CurveError: The migration cannot begin, or cannot continue without the user.
     """
     found = find_migration(observed.labelled)
+    if request.cancel:
+        request = _resolve_cancellation(request, observed, found)
     if found is None:
         return plan_clean_up(observed, None) or plan_start(request, observed, is_new_command=is_new_command)
     source, migration = found
@@ -90,8 +96,25 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
         )
     _check_same_request(request, source, migration)
     if destination:
+        # A StatefulSet creates a missing PVC for a pod that waits, with the old class. It should be stopped first.
+        is_wanted = any(request.name in pod.claim_names for pod in observed.pods)
+        if until_ready and is_wanted and destination.name != source.name:
+            return Step("ready", "the copy is complete")
         return plan_switch(request, observed, source, migration, destination)
-    return plan_copy(request, observed, source, migration, retry=is_new_command)
+    return plan_copy(request, observed, source, migration, retry=is_new_command, until_ready=until_ready)
+
+
+def _resolve_cancellation(request: Request, observed: Observed, found: RecordedMigration | None) -> Request:
+    """Return the request that ends a migration soonest without losing a write."""
+    if found is None:
+        return dataclasses.replace(request, back_to=checks.find_source(request, observed)[1].name)
+    source, migration = found
+    is_usable = _assess_destination(request, observed, source, migration) is _Destination.USABLE
+    is_decided = is_usable and not _may_source_have_changed(request, observed, source, migration)
+    # The PVC may already use the destination.
+    if is_decided and migration.destination != source.name:
+        return dataclasses.replace(request, to_class=migration.to_class, back_to=migration.back_to)
+    return dataclasses.replace(request, back_to=source.name)
 
 
 def _assess_destination(
@@ -115,6 +138,9 @@ def _may_source_have_changed(
 ) -> bool:
     """Return whether someone has given the source back to the PVC, so that the migration must stop."""
     if is_reserved_for(source, request.curve_namespace, migration.source_claim):
+        return False
+    # The last pass has yet to begin.
+    if migration.is_in_service and is_reserved_for(source, request.namespace, request.name):
         return False
     # A cancellation gives it back on purpose.
     if migration.destination == source.name:

@@ -3,6 +3,9 @@
 The pod copies the *source*, which is the PVC's old PersistentVolume, to a new one, the *target*. It runs in Curve's
 namespace, and reaches the two volumes through temporary PVCs. The stage ends when the migration's record on the source
 names the *destination*, which is the volume that the PVC will have.
+
+While the PVC is *in service*, its pods run, and the pod that copies makes a first pass if the source allows that. The
+source is taken away from the PVC when they have stopped. The last pass begins if no pod has the PVC after that.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from msgspec.structs import replace
 from curve_kube.objects.storage import PersistentVolume
 from curve_kubectl.migrate import checks, manifests
 from curve_kubectl.migrate.state import (
+    READY_REPORT,
+    TOO_SMALL_REPORT,
     Migration,
     Observed,
     Request,
@@ -26,27 +31,64 @@ from curve_kubectl.migrate.steps import (
     explain_cancelling,
     find_original,
     reserve_volume,
+    signal_stop,
     summarize_claim,
+    take_source,
     wait_for_deletion,
     write_record,
 )
+from curve_operator import names
 from curve_operator.names import MIGRATION_TARGET_KEY
 from curve_storage.errors import FailedPrecondition
 
 
 def plan_copy(
-    request: Request, observed: Observed, source: PersistentVolume, migration: Migration, *, retry: bool
+    request: Request,
+    observed: Observed,
+    source: PersistentVolume,
+    migration: Migration,
+    *,
+    retry: bool,
+    until_ready: bool,
 ) -> Step:
     """Return the next step towards a verified copy, and finally the one that makes the copy the destination."""
-    # A pod may have started between the checks and the first update of the source.
-    if users := checks.find_users(request, observed):
-        return wait_for_deletion(users)
+    users = checks.find_users(request, observed)
+    if migration.is_in_service:
+        if not users and not until_ready:
+            return take_source(request, source, migration)
+        if migration.has_first_pass and (step := _advance_pod(request, observed, source, migration, retry=retry)):
+            return step
+        if until_ready:
+            return Step("ready", READY_REPORT if migration.has_first_pass else "the copy begins when its pods stop")
+        return Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
+    # A pod may have started just before the source was taken away.
+    if users:
+        return Step("ready", "pods still have the PVC") if until_ready else wait_for_deletion(users)
     # `--back-to` names a volume that the PVC had earlier. It needs no copy, and becomes the destination at once.
     if migration.back_to:
         return _record_destination(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
     source_claim = observed.temporary_claims.get(migration.source_claim)
     if step := reserve_volume(request, source, request.curve_namespace, migration.source_claim, source_claim):
         return step
+    # The reservation already keeps pods away, so a pod that is ready is told to make its last pass first.
+    pod = observed.temporary_pods.get(migration.pod)
+    is_ready = pod is not None and phase_of(pod) == "Running" and observed.pod_report.startswith(READY_REPORT)
+    if source_claim is None and migration.has_first_pass and not is_ready:
+        return Step("create", f"holding pv/{source.name}", manifests.build_source_claim(request, migration, source))
+    if step := _advance_pod(request, observed, source, migration, retry=retry):
+        return step
+    return signal_stop(observed.temporary_pods[migration.pod])
+
+
+def _advance_pod(
+    request: Request, observed: Observed, source: PersistentVolume, migration: Migration, *, retry: bool
+) -> Step | None:
+    """Return the next step for the pod and its volumes, or None if the pod only waits for the application to stop."""
+    if migration.has_first_pass and migration.alias_volume not in observed.volumes:
+        if observed.source_manifest is None:
+            return Step("wait", f"reading pv/{source.name}")
+        alias = manifests.build_alias_volume(request, migration, observed.source_manifest)
+        return Step("create", f"creating a second PersistentVolume for the data of pv/{source.name}", alias)
     pod = observed.temporary_pods.get(migration.pod)
     for item in build_claims(request, source, migration):
         if item["metadata"]["name"] not in observed.temporary_claims:
@@ -83,7 +125,7 @@ def _run_copy(
     target: PersistentVolume,
     *,
     retry: bool,
-) -> Step:
+) -> Step | None:
     """Return the step that starts the pod, waits for it or accepts its result. `retry` replaces a failed pod."""
     pod = observed.temporary_pods.get(migration.pod)
     if pod is None:
@@ -92,6 +134,10 @@ def _run_copy(
     if pod.metadata.annotations.get(MIGRATION_TARGET_KEY) != target.name:
         return delete_object(pod, "repeating the copy, because the new volume has been replaced")
     if phase_of(pod) == "Failed":
+        # The PVC keeps its request, so that its manifests stay valid.
+        if observed.pod_report.startswith(TOO_SMALL_REPORT) and not (migration.size or migration.is_enlarged):
+            message = "starting again with a larger volume, because the file system needs space of its own"
+            return write_record(source, replace(migration, is_enlarged=True), message)
         if retry:
             return delete_object(pod, "repeating the copy, which has failed")
         raise FailedPrecondition(
@@ -99,11 +145,15 @@ def _run_copy(
             todo=f"The old volume is unchanged. Repeat the command to try again. {explain_cancelling(request, source)}",
         )
     if phase_of(pod) == "Succeeded":
+        if migration.is_in_service:
+            return delete_object(pod, "repeating the copy, which has ended while the application could still write")
         # Data that was retained stays so. Otherwise the new volume keeps the policy of its class.
         policy = "Retain" if migration.source_policy == "Retain" else policy_of(target)
         return _record_destination(observed, source, migration, target.name, policy, observed.pod_report or "copied")
     if phase_of(pod) == "Pending":
         return Step("wait", f"waiting for the pod {migration.pod} to start.", warning=observed.pod_warning)
+    if migration.has_first_pass and observed.pod_report.startswith(READY_REPORT):
+        return None
     return Step("wait", observed.pod_report or "copying", warning=observed.pod_warning)
 
 

@@ -1,7 +1,8 @@
 """Begin a migration, or report that the PVC already has the requested volume. This performs no I/O.
 
 The *source* is the PersistentVolume that the PVC has now. One update writes the *record* of the migration into its
-annotation, and points its `claimRef` at a temporary PVC. The user's PVC thereby loses its volume, so no pod can start.
+annotation. If no pod uses the PVC, that update also points its `claimRef` at a temporary PVC. The user's PVC thereby
+loses its volume, so no pod can start. Otherwise the PVC stays *in service*, and `stage_copy` does that later.
 
 `observed.labelled` has the *old* volumes, which are the retained sources of earlier migrations. One is marked as
 *diverged* if a pod may have written to it after it was copied.
@@ -26,16 +27,17 @@ from curve_kubectl.migrate.state import (
     class_of,
     is_provisioned,
     is_reserved_for,
+    lacks_node,
     policy_of,
 )
 from curve_kubectl.migrate.steps import (
     POLICY_FIELD,
     Step,
     build_claims,
-    claim_ref_patch,
     patch_volume,
     release_volume,
     summarize_claim,
+    take_source,
 )
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.errors import FailedPrecondition
@@ -66,6 +68,14 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
     provisioner = observed.classes[request.to_class].provisioner if request.to_class else ""
     # A VolumeAttributesClass belongs to one CSI driver, so the PVC keeps its own only if the driver stays the same.
     is_same_driver = bool(provisioner) and source.driver == provisioner
+    application_node = checks.find_application_node(request, observed, source)
+    has_first_pass = (
+        bool(application_node)
+        and request.node in ("", application_node)
+        and not request.offline
+        and observed.source_manifest is not None
+        and manifests.can_have_alias(observed.source_manifest)
+    )
     migration = Migration(
         prefix=f"migrate-{hashlib.sha256(attempt.encode()).hexdigest()[:12]}",
         claim=summarize_claim(observed),
@@ -73,16 +83,16 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         to_class=request.to_class,
         back_to=request.back_to,
         size=request.size,
-        node=request.node,
+        node=request.node or (application_node if has_first_pass or lacks_node(source) else ""),
+        is_in_service=bool(checks.find_users(request, observed)),
+        has_first_pass=has_first_pass,
         attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
-    step = patch_volume(
-        source,
-        f"retaining pv/{source.name}. From now on, no pod can start with the PVC until the migration has ended",
-        {"labels": {MIGRATION_KEY: request.key}, "annotations": {MIGRATION_KEY: migration.encode()}},
-        claimRef=claim_ref_patch(request.curve_namespace, migration.source_claim),
-        persistentVolumeReclaimPolicy="Retain",
-    )
+    if migration.is_in_service:
+        metadata = {"labels": {MIGRATION_KEY: request.key}, "annotations": {MIGRATION_KEY: migration.encode()}}
+        step = patch_volume(source, f"retaining pv/{source.name}", metadata, persistentVolumeReclaimPolicy="Retain")
+    else:
+        step = take_source(request, source, migration)
     return dataclasses.replace(step, planned=_build_dry_run(request, observed, source, migration))
 
 
@@ -108,8 +118,10 @@ def _build_dry_run(
     capacity = StorageAmount(request.size or manifests.capacity_of(source))
     spec = VolumeSpec(storage_class_name=request.to_class, capacity=capacity)
     placeholder = PersistentVolume(ObjectMeta(migration.prefix), spec=spec)
+    original = observed.source_manifest if migration.has_first_pass else None
     return [
         manifests.build_final_claim(migration, placeholder),
+        *([manifests.build_alias_volume(request, migration, original)] if original else []),
         *build_claims(request, source, migration),
         manifests.build_copy_pod(request, migration, source, migration.prefix),
     ]

@@ -31,6 +31,7 @@ from curve_kubectl.migrate.steps import (
     hand_over,
     patch_volume,
     reserve_volume,
+    touch_claim,
     wait_for_deletion,
 )
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
@@ -86,7 +87,9 @@ def _delete_original(
     # A concurrent cancellation must make the deletion fail, which it does by changing the PVC's version. It changes
     # that of an unbound PVC, by binding it again, but would leave a PVC that is still Bound untouched.
     if phase_of(claim) == "Bound":
-        return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{source.name}")
+        message = f"waiting for Kubernetes to unbind the PVC from pv/{source.name}"
+        is_touched = claim.metadata.annotations.get(MIGRATION_KEY) == migration.prefix
+        return Step("wait", message) if is_touched else touch_claim(claim, migration.prefix, message)
     return delete_object(claim, "deleting the PVC, whose volume is retained")
 
 

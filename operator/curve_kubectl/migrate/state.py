@@ -18,7 +18,7 @@ import msgspec
 
 from curve_kube.objects.core import ResourceQuota
 from curve_kube.objects.custom import CurveReplication
-from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.decoding import decode, from_manifest
 from curve_kube.objects.meta import BOUND_BY_CONTROLLER, PROVISIONED_BY, Manifest, ObjectReference
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
@@ -27,6 +27,12 @@ from curve_storage.untrusted import shell_word
 
 SOURCE_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
 """Matches the `source_claim` of any migration."""
+ALIAS_VOLUME = re.compile(r"migrate-[0-9a-f]+-alias-volume")
+"""Matches the `alias_volume` of any migration."""
+READY_REPORT = "the first pass is complete"
+"""Begins the reports of a pod that only waits for `STOP_FILE` to make its last pass."""
+TOO_SMALL_REPORT = "the new volume is too small"
+STOP_FILE = "/tmp/application-has-stopped"
 
 
 def key_of(namespace: str, name: str) -> str:
@@ -38,12 +44,14 @@ def key_of(namespace: str, name: str) -> str:
 class Request:
     """A user's request to migrate one PVC, either to another StorageClass or back to an old volume.
 
-    Exactly one of `to_class` and `back_to` is set.
+    Exactly one of `to_class` and `back_to` is set, unless the request is to `cancel`.
 
     Attributes:
         back_to: The name of an old PersistentVolume of the PVC.
+        cancel: Whether to cancel the unfinished migration, or to finish it if it is too late for that.
         size: The new size as a quantity, or "" to keep the size.
         node: The node on which to copy, or "" to let the scheduler choose.
+        offline: Whether to make no first pass while the application runs.
         allow_unencrypted: Whether an encrypted PVC may move to a class that does not encrypt.
         pod_spec: The spec of a pod with the Curve image.
     """
@@ -53,8 +61,10 @@ class Request:
     curve_namespace: str
     to_class: str = ""
     back_to: str = ""
+    cancel: bool = False
     size: str = ""
     node: str = ""
+    offline: bool = False
     allow_unencrypted: bool = False
     pod_spec: Manifest = field(default_factory=dict)
 
@@ -70,12 +80,16 @@ class Request:
 
 
 class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The record of an unfinished migration. `to_class`, `back_to`, `size` and `node` are those of its request.
+    """The record of an unfinished migration. `to_class`, `back_to` and `size` are those of its request.
 
     Attributes:
         prefix: Begins the names of the temporary objects. It differs between attempts.
         claim: The parts of the original PVC that the new one needs, and its UID.
         source_policy: The reclaim policy that the source had.
+        node: The node on which to copy, or "" to let the scheduler choose.
+        is_in_service: Whether the PVC still has the source, so that its pods can run.
+        has_first_pass: Whether the pod begins to copy while the application runs. It reads through the alias.
+        is_enlarged: Whether the target has been replaced with a larger one, because the files did not fit.
         attributes_class: The VolumeAttributesClass of the new volume, or "".
         destination: The PersistentVolume that the PVC will have, or "" until that is decided.
         destination_policy: The reclaim policy that the destination will have at the end.
@@ -88,6 +102,9 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
     back_to: str = ""
     size: str = ""
     node: str = ""
+    is_in_service: bool = False
+    has_first_pass: bool = False
+    is_enlarged: bool = False
     attributes_class: str = ""
     destination: str = ""
     destination_policy: str = ""
@@ -102,17 +119,35 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{self.prefix}-source"
 
     @property
+    def alias_volume(self) -> str:
+        """The name of a second PersistentVolume for the storage of the source, which the PVC can keep meanwhile."""
+        return f"{self.prefix}-alias-volume"
+
+    @property
+    def alias_claim(self) -> str:
+        return f"{self.prefix}-alias"
+
+    @property
+    def read_claim(self) -> str:
+        """The name of the temporary PVC through which the pod reads."""
+        return self.alias_claim if self.has_first_pass else self.source_claim
+
+    @property
+    def _target_prefix(self) -> str:
+        return f"{self.prefix}-larger" if self.is_enlarged else self.prefix
+
+    @property
     def target_claim(self) -> str:
-        return f"{self.prefix}-target"
+        return f"{self._target_prefix}-target"
 
     @property
     def pod(self) -> str:
-        return f"{self.prefix}-copy"
+        return f"{self._target_prefix}-copy"
 
     @property
     def binding_pod(self) -> str:
         """The name of the idle pod that makes a class with WaitForFirstConsumer provision the target."""
-        return f"{self.prefix}-bind"
+        return f"{self._target_prefix}-bind"
 
     def encode(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -129,7 +164,7 @@ def find_migration(volumes: Sequence[PersistentVolume]) -> RecordedMigration | N
     """Return a PVC's unfinished migration, or None if none of its `volumes` has the record of one."""
     for volume in volumes:
         if text := volume.metadata.annotations.get(MIGRATION_KEY):
-            return RecordedMigration(volume, msgspec.json.decode(text, type=Migration))
+            return RecordedMigration(volume, decode(text.encode(), Migration))
     return None
 
 
@@ -141,7 +176,7 @@ class Observed:
 
     Attributes:
         claim_manifest: The PVC with all its fields, from which its replacement is built.
-        labelled: The PVC's old PersistentVolumes, and the source and reserved destination of its unfinished migration.
+        labelled: The PVC's old PersistentVolumes, and the source, alias and reserved destination of its migration.
         volumes: By name, those and the PersistentVolumes that the record and the PVCs refer to. While no migration
             is recorded, also those without a `claimRef`.
         pods: The pods of the PVC's namespace.
@@ -150,6 +185,7 @@ class Observed:
         pod_report: The last line in the log of the pod that copies.
         pod_warning: Why that pod is pending, or why its log cannot be read.
         deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
+        source_manifest: The source with all its fields, while an alias may have to be built from it.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
         loses_encryption: Whether the PVC's volume is encrypted, but those of the requested class are not.
     """
@@ -163,6 +199,7 @@ class Observed:
     pod_report: str = ""
     pod_warning: str = ""
     deleted_owners: Collection[str] = ()
+    source_manifest: Manifest | None = None
     classes: Mapping[str, StorageClass] = field(default_factory=dict)
     quotas: Sequence[ResourceQuota] = ()
     replications: Sequence[CurveReplication] = ()
@@ -174,8 +211,9 @@ class Observed:
         return None if self.claim_manifest is None else from_manifest(PersistentVolumeClaim, self.claim_manifest)
 
     @property
-    def temporary(self) -> dict[str, PersistentVolumeClaim | Pod]:
-        return {**self.temporary_claims, **self.temporary_pods}
+    def temporary(self) -> dict[str, PersistentVolume | PersistentVolumeClaim | Pod]:
+        aliases = {each.name: each for each in self.labelled if ALIAS_VOLUME.fullmatch(each.name)}
+        return {**aliases, **self.temporary_claims, **self.temporary_pods}
 
     def volume_of(self, claim: PersistentVolumeClaim | None) -> PersistentVolume | None:
         """Return the PersistentVolume of a PVC, if each of the two is bound to the other."""

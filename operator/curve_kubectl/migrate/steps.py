@@ -19,7 +19,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from msgspec.structs import replace
+
 from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl.migrate import manifests
 from curve_kubectl.migrate.state import (
@@ -40,6 +43,8 @@ POLICY_FIELD = "persistentVolumeReclaimPolicy"
 class Step:
     """The next step of a PVC's migration, and the message that describes it to the user.
 
+    "signal" tells the pod that copies that the application has stopped. "ready" says that it is time to stop it.
+
     Attributes:
         subject: The manifest to create, or the kind, name and version of the object to change or delete.
         patch: A JSON merge patch.
@@ -47,7 +52,7 @@ class Step:
         warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
     """
 
-    action: Literal["create", "hand over", "patch", "delete", "wait", "done"]
+    action: Literal["create", "hand over", "patch", "delete", "signal", "wait", "ready", "done"]
     message: str
     subject: Manifest = field(default_factory=dict)
     patch: Manifest = field(default_factory=dict)
@@ -64,6 +69,16 @@ def _identify(item: KubeObject) -> Manifest:
 
 def delete_object(item: KubeObject, message: str) -> Step:
     return Step("delete", message, _identify(item))
+
+
+def signal_stop(pod: Pod) -> Step:
+    return Step("signal", "copying the last changes", _identify(pod))
+
+
+def touch_claim(claim: PersistentVolumeClaim, value: str, message: str) -> Step:
+    """Return the step that annotates a PVC, so that Kubernetes looks at it before its next periodic check."""
+    metadata = {"resourceVersion": claim.metadata.resource_version, "annotations": {MIGRATION_KEY: value}}
+    return Step("patch", message, _identify(claim), {"metadata": metadata})
 
 
 def hand_over(claim: PersistentVolumeClaim) -> Step:
@@ -83,6 +98,18 @@ def write_record(source: PersistentVolume, migration: Migration, message: str) -
 def claim_ref_patch(namespace: str, name: str, uid: str | None = None) -> dict[str, str | None]:
     """Return the patch of a `claimRef`. Without a UID, it reserves the volume for the next PVC of this name."""
     return {"namespace": namespace, "name": name, "uid": uid, "resourceVersion": None}
+
+
+def take_source(request: Request, source: PersistentVolume, migration: Migration) -> Step:
+    """Return the step that takes the source away from the PVC, and records that in the same update."""
+    record = replace(migration, is_in_service=False)
+    return patch_volume(
+        source,
+        f"retaining pv/{source.name}. From now on, no pod can start with the PVC until the migration has ended",
+        {"labels": {MIGRATION_KEY: request.key}, "annotations": {MIGRATION_KEY: record.encode()}},
+        claimRef=claim_ref_patch(request.curve_namespace, migration.source_claim),
+        persistentVolumeReclaimPolicy="Retain",
+    )
 
 
 def release_volume(request: Request, volume: PersistentVolume) -> Step:
@@ -154,7 +181,5 @@ def summarize_claim(observed: Observed) -> Manifest:
 
 def build_claims(request: Request, source: PersistentVolume, migration: Migration) -> list[dict[str, Any]]:
     """Return the two temporary PVCs through which a pod copies the source."""
-    return [
-        manifests.build_source_claim(request, migration, source),
-        manifests.build_target_claim(request, migration, source),
-    ]
+    build_read_claim = manifests.build_alias_claim if migration.has_first_pass else manifests.build_source_claim
+    return [build_read_claim(request, migration, source), manifests.build_target_claim(request, migration, source)]

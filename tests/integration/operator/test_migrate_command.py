@@ -287,3 +287,60 @@ def test_claim_that_admission_would_refuse_is_left_unchanged(tenant: Tenant) -> 
     error = tenant.plugin.error("migrate", "pvc/data", "--to-class=curve", status=6)
     assert "minimum storage usage" in error and "Nothing was changed" in error
     tenant.assert_uses("other", "Delete")
+
+
+def test_first_pass_reads_through_a_second_volume_while_the_claim_stays_bound(tenant: Tenant) -> None:
+    tenant.kubectl.run("label", "namespace", tenant.name, "pod-security.kubernetes.io/enforce-")
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]
+    pod = item("Pod", f"{tenant.name}/app", spec={**tenant.move.pod_spec, "volumes": volumes, "nodeName": "n1"})
+    tenant.plane.apply(item("ServiceAccount", f"{tenant.name}/default"), pod)
+    set_status(tenant.plane, {"phase": "Running"}, "pod", "-n", tenant.name, "app")
+    creation = tenant.take_steps(tenant.move, until=lambda step: step.message == "creating the pod that copies")
+    alias = creation.subject["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"]
+    tenant.system.run("wait", f"pvc/{alias}", "--for=jsonpath={.status.phase}=Bound")
+    assert tenant.kubectl.objects(f"pv/{alias}-volume")[0]["spec"]["csi"]["volumeHandle"] == tenant.old
+    assert tenant.kubectl.objects(f"pv/{tenant.old}")[0]["spec"]["claimRef"]["uid"] == tenant.claim()["metadata"]["uid"]
+    tenant.plugin.run("migrate", "pvc/data", "--cancel")
+    tenant.assert_uses("other", "Delete")
+    wait_until(lambda: not tenant.kubectl.objects("pv", f"--selector={MIGRATION_KEY}={tenant.move.key}"), 60)
+
+
+def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_tool(tenant: Tenant) -> None:
+    def apply(replicas: int, policy: str, *options: str) -> None:
+        manifest["spec"] |= {"replicas": replicas, "persistentVolumeClaimRetentionPolicy": {"whenScaled": policy}}
+        command = ("apply", "--server-side", "--field-manager=tool", *options, "--filename=-")
+        tenant.kubectl.run(*command, stdin=json.dumps(manifest))
+
+    def read() -> tuple[int, str]:
+        spec = tenant.kubectl.objects("statefulset/web")[0]["spec"]
+        return spec["replicas"], spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"]
+
+    tenant.kubectl.run("label", "namespace", tenant.name, "pod-security.kubernetes.io/enforce-")
+    spec = {**tenant.move.pod_spec, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+    template = {"metadata": {"labels": {"a": "b"}}, "spec": spec}
+    fields = {"selector": {"matchLabels": {"a": "b"}}, "template": template}
+    manifest = item("StatefulSet", f"{tenant.name}/web", "apps/v1", spec=fields)
+    apply(2, "Delete")
+    uid = tenant.kubectl.objects("statefulset/web")[0]["metadata"]["uid"]
+    owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": uid, "controller": True}
+    pod = item("Pod", f"{tenant.name}/web-0", metadata={"ownerReferences": [owner]}, spec=spec | {"nodeName": "n1"})
+    tenant.plane.apply(item("ServiceAccount", f"{tenant.name}/default"), pod)
+
+    command = ("migrate", "statefulset/web", "--to-class=curve")
+    assert "remains stopped" in tenant.plugin.error(*command, "--timeout=1", status=4)
+    assert read() == (0, "Retain")
+    tenant.plugin.run("migrate", "statefulset/web", "--cancel")
+    assert read() == (2, "Delete")
+    tenant.assert_uses("other", "Delete")
+
+    with ThreadPoolExecutor() as pool:
+        migration = pool.submit(tenant.plugin.run, *command)
+        wait_until(lambda: read() == (0, "Retain"), 60)
+        apply(2, "Delete", "--force-conflicts")
+        wait_until(lambda: read() == (0, "Retain"), 60)
+        tenant.kubectl.run("delete", "pod/web-0", "--force")
+        wait_until(lambda: tenant.serve() or migration.done(), 300)
+    migration.result()
+    tenant.assert_uses("curve", "Delete")
+    assert read() == (2, "Delete")
+    apply(3, "Retain")

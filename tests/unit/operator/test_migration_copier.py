@@ -1,36 +1,215 @@
-"""The parts of the copier of `kubectl curve migrate` that need no rsync. e2e/tests/test_migration.py has the others."""
+"""The copier of `kubectl curve migrate`. The tests that need rsync are skipped without it.
+
+e2e/tests/test_migration.py runs the copier with the rsync of the image.
+"""
 
 from __future__ import annotations
 
+import mmap
 import os
+import random
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from curve_kubectl.migrate import copier
+from curve_kubectl.migrate import contents, copier
+from curve_kubectl.migrate.contents import Contents, Interrupted, list_files
 from curve_storage.errors import Corruption, NoSpace
 from curve_storage.units import MiB
+from tests.integration.fs.cluster import until
+
+needs_rsync = pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync")
 
 
-def test_verification_truncates_exactly_the_copies_that_differ(tmp_path: Path) -> None:
-    source = tmp_path / "source"
-    target = tmp_path / "target"
-    (source / "directory").mkdir(parents=True)
-    for name in ("good", "directory/bad"):
-        (source / name).write_bytes(bytes(2 * MiB))
-    (source / "link").symlink_to("/missing")
-    shutil.copytree(source, target, symlinks=True)
+class Trees:
+    """A source with two files of 3 MiB, and its copy."""
+
+    def __init__(self, directory: Path) -> None:
+        self.source = directory / "source"
+        self.target = directory / "target"
+        (self.source / "directory").mkdir(parents=True)
+        for name in ("idle", "directory/table"):
+            (self.source / name).write_bytes(os.urandom(3 * MiB))
+        self.table = self.source / "directory/table"
+        shutil.copytree(self.source, self.target)
+        is_local = copier._file_system_of(self.source) in copier._LOCAL_FILE_SYSTEMS
+        self.contents = Contents(self.source, self.target, is_local=is_local)
+
+    def await_next_time(self) -> None:
+        """Wait until the clock of the file system has advanced, which a live pass does by pausing."""
+        clock = self.source.with_name("clock")
+        clock.touch()
+        before = clock.stat().st_ctime_ns
+        until(lambda: clock.touch() or clock.stat().st_ctime_ns > before, 10)
+
+    def update(self, *, is_live: bool = True) -> int:
+        """Update the copy, and return how many bytes of the source were read."""
+        files = {path: version for path, version, _ in list_files(self.source, is_live=is_live)}
+        self.await_next_time()
+        before = self.contents.bytes_read
+        self.contents.update(files, lambda _: None, is_live=is_live)
+        return self.contents.bytes_read - before
+
+    def assert_equal(self) -> None:
+        assert describe(self.target) == describe(self.source)
+
+
+def describe(root: Path) -> dict[str, object]:
+    files = {path: root / path for path, _, _ in list_files(root, is_live=False)}
+    return {
+        name: (hash(path.read_bytes()), path.stat().st_mtime_ns, path.stat().st_nlink) for name, path in files.items()
+    }
+
+
+def overwrite(path: Path, offset: int, data: bytes) -> None:
+    """Change a file, and set its mtime back."""
+    status = path.stat()
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+@pytest.fixture
+def trees(tmp_path: Path) -> Trees:
+    return Trees(tmp_path)
+
+
+def test_copy_with_the_right_size_and_time_is_compared_and_repaired(trees: Trees) -> None:
+    (trees.source / "link").symlink_to("/missing")
     # Opening this would block.
-    os.mkfifo(source / "pipe")
-    copier.verify_contents(source, target, 4 * MiB)
+    os.mkfifo(trees.source / "pipe")
+    overwrite(trees.target / "idle", 3 * MiB - 2, b"xy")
+    assert trees.update(is_live=False) == 6 * MiB
+    trees.assert_equal()
 
-    (target / "directory/bad").write_bytes(bytes(2 * MiB - 1) + b"x")
-    with pytest.raises(Corruption, match=r"1 file\(s\) differ from their copies, such as 'directory/bad'"):
-        copier.verify_contents(source, target, 4 * MiB)
-    assert [(target / name).stat().st_size for name in ("good", "directory/bad")] == [2 * MiB, 0]
+
+def test_only_a_changed_file_is_read_although_its_size_and_mtime_are_the_same(trees: Trees) -> None:
+    trees.update()
+    overwrite(trees.table, MiB, b"change")
+    assert (trees.update(), trees.update()) == (3 * MiB, 0)
+    trees.assert_equal()
+
+
+def test_last_pass_reads_all_files_if_other_nodes_can_write_to_them(trees: Trees) -> None:
+    trees.contents = Contents(trees.source, trees.target, is_local=False)
+    assert (trees.update(), trees.update(), trees.update(is_live=False)) == (6 * MiB, 0, 6 * MiB)
+
+
+def test_last_pass_reads_only_the_file_that_was_open_for_writing(trees: Trees) -> None:
+    if copier._file_system_of(trees.source) not in copier._LOCAL_FILE_SYSTEMS:
+        pytest.skip("needs a temporary directory on ext4, XFS or Btrfs")
+    with trees.table.open("r+b"), (trees.source / "idle").open("rb"):
+        trees.update()
+    assert trees.update(is_live=False) == 3 * MiB
+
+
+def test_write_whose_data_arrives_long_after_its_ctime_is_copied(trees: Trees) -> None:
+    with trees.table.open("r+b", 0) as file:
+        trees.update()
+        files = {path: version for path, version, _ in list_files(trees.source, is_live=True)}
+        file.write(b"late")
+    # The last pass sees the versions from before the data has arrived.
+    trees.contents.update(files, lambda _: None, is_live=False)
+    assert (trees.target / "directory/table").read_bytes() == trees.table.read_bytes()
+
+
+@pytest.mark.parametrize("is_mapped_before", [True, False])
+def test_write_to_a_mapped_page_that_was_already_dirty_is_copied(trees: Trees, is_mapped_before: bool) -> None:
+    def map_table() -> mmap.mmap:
+        with trees.table.open("r+b") as file:
+            return mmap.mmap(file.fileno(), 0)
+
+    mapped = map_table()
+    mapped[:5] = b"first"
+    if not is_mapped_before:
+        mapped.close()
+    trees.update()
+    with mapped if is_mapped_before else map_table() as mapped:
+        assert mapped[:5] == b"first"
+        mapped[:5] = b"later"
+    trees.update(is_live=False)
+    trees.assert_equal()
+
+
+def test_data_that_returns_after_a_truncation_is_copied_again(trees: Trees) -> None:
+    data = trees.table.read_bytes()
+    for size in (3 * MiB, MiB + 5, 3 * MiB):
+        trees.table.write_bytes(data[:size])
+        trees.update()
+        trees.assert_equal()
+
+
+def test_interrupted_update_is_not_trusted(trees: Trees) -> None:
+    def interrupt(_: int) -> None:
+        if (trees.target / "directory/table").read_bytes() != data:
+            raise Interrupted
+
+    data = trees.table.read_bytes()
+    trees.update()
+    overwrite(trees.table, 0, b"change")
+    files = {path: version for path, version, _ in list_files(trees.source, is_live=True)}
+    with pytest.raises(Interrupted):
+        trees.contents.update(files, interrupt, is_live=True)
+    overwrite(trees.table, 0, data[:6])
+    trees.update()
+    trees.assert_equal()
+
+
+def test_holes_remain_in_a_file_that_grows(trees: Trees) -> None:
+    trees.update()
+    for offset in range(4 * MiB, 12 * MiB, MiB):
+        overwrite(trees.table, offset, b"x")
+    trees.update()
+    trees.assert_equal()
+    assert (trees.target / "directory/table").stat().st_blocks * 512 < 4 * MiB
+
+
+def test_write_that_the_target_loses_is_reported(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(contents, "_write_differences", lambda *_: None)
+    overwrite(trees.table, 0, b"change")
+    with pytest.raises(Corruption, match="directory/table"):
+        trees.update()
+
+
+@needs_rsync
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 12))])
+def test_last_pass_catches_up_with_any_changes_between_live_passes(trees: Trees, seed: int) -> None:
+    chance = random.Random(seed)
+    names = [trees.source / each for each in ("a", "b", "c", "directory", "directory/a", "directory/table", "c/a")]
+    changes = [
+        lambda one, _: one.write_bytes(chance.randbytes(chance.choice((0, 9, MiB + 1)))),
+        lambda one, _: one.write_bytes(chance.randbytes(9)),
+        lambda one, _: overwrite(one, 0, chance.randbytes(4)),
+        lambda one, other: one.rename(other),
+        lambda one, other: os.link(one, other, follow_symlinks=False),
+        lambda one, _: (shutil.copy2(one, trees.source / "new"), (trees.source / "new").rename(one)),
+        lambda one, other: one.symlink_to(other),
+        lambda one, _: one.unlink(),
+        lambda one, _: one.mkdir(),
+        lambda one, _: shutil.rmtree(one),
+        lambda one, _: os.setxattr(one, "user.note", chance.randbytes(2)),
+    ]
+    copy = copier.TreeCopy(trees.source, trees.target)
+    for _ in range(4):
+        copy.make_live_pass(lambda: False, 0)
+        trees.await_next_time()
+        for _ in range(40):
+            with suppress(OSError):
+                chance.choice(changes)(*chance.sample(names, 2))
+    copy.make_last_pass()
+    trees.assert_equal()
+
+
+@needs_rsync
+def test_last_pass_fails_if_the_source_still_changes(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copier, "verify_metadata", lambda *_: trees.table.write_bytes(b"late"))
+    with pytest.raises(Corruption, match="changed during the last pass"):
+        copier.copy_tree(trees.source, trees.target)
 
 
 def test_directory_without_files_is_refused_if_it_may_be_on_the_wrong_node(tmp_path: Path) -> None:

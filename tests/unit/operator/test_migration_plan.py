@@ -24,7 +24,14 @@ from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.state import Observed, Request, find_migration
+from curve_kubectl.migrate.state import (
+    READY_REPORT,
+    TOO_SMALL_REPORT,
+    Observed,
+    Request,
+    find_migration,
+    is_provisioned,
+)
 from curve_kubectl.migrate.steps import Step
 from curve_operator import inventory
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
@@ -84,6 +91,7 @@ class Kubernetes:
         self.stored = {"old": 1}
         self.acknowledged = 1
         self.copy_fails = self.waits_for_consumer = False
+        self.needed_size = "0"
         self.deleted_owners: list[str] = []
         self._numbers = count(1)
         self.create(manifest())
@@ -121,7 +129,14 @@ class Kubernetes:
         pods = [objects["app"]] if "app" in objects else []
         drivers = {"block": False, "fs": True}
         fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners}
+        copies = [each for each in self.of_kind("Pod") if name_of(each).endswith("-copy")]
+        fields["pod_report"] = copies[-1]["status"].get("report", "") if copies else ""
+        fields["source_manifest"] = deepcopy(self.volume_of(self.objects.get("data")) or self._find_recorded_source())
         return Observed(deepcopy(self.objects.get("data")), labelled, volumes, pods, **fields)
+
+    def _find_recorded_source(self) -> Object | None:
+        recorded = (each for each in self.of_kind(VOLUME) if MIGRATION_KEY in each["metadata"].get("annotations", {}))
+        return next(recorded, None)
 
     def volume_of(self, claim: Object | None) -> Any:
         """Return the PersistentVolume of a PVC if each of the two is bound to the other, or else None."""
@@ -139,6 +154,8 @@ class Kubernetes:
             )
             if step.action == "delete" and is_same:
                 self.delete(name_of(current))
+            elif step.action == "signal" and phase_of(current) == "Running":
+                self.update(name_of(current), status={"signalled": True})
             elif step.patch and step.patch["metadata"]["resourceVersion"] == current["metadata"]["resourceVersion"]:
                 self.update(name_of(current), **step.patch)
 
@@ -211,7 +228,8 @@ class Kubernetes:
             claims = [self.objects.get(name) for name in self._claims_of(pod)]
             volumes = [self.volume_of(each) for each in claims]
             if all(volumes) and not any("deletionTimestamp" in each["metadata"] for each in claims):
-                mounted = [name_of(each) for each in volumes]
+                # An alias has the storage of the volume whose handle it names.
+                mounted = [each["spec"].get("csi", {}).get("volumeHandle", name_of(each)) for each in volumes]
                 self.update(
                     name_of(pod), status={"phase": "Running", "mounted": mounted, "read": self.stored[mounted[0]]}
                 )
@@ -220,7 +238,19 @@ class Kubernetes:
             assert self.stored[volume] == self.acknowledged, "the application has lost a write"
             self.stored[volume] = self.acknowledged = self.acknowledged + 1
         elif phase_of(pod) == "Running" and pod["spec"]["containers"][0]["command"] != ["true"]:
-            self.stored[pod["status"]["mounted"][1]] = 0 if self.copy_fails else pod["status"]["read"]
+            self._copy(pod)
+
+    def _copy(self, pod: Object) -> None:
+        source, target = pod["status"]["mounted"]
+        is_live = pod["spec"]["containers"][0]["command"][-1].startswith("--live")
+        if inventory.parse_bytes(self.objects[target]["spec"]["capacity"]["storage"]) < inventory.parse_bytes(
+            self.needed_size
+        ):
+            self.update(name_of(pod), status={"phase": "Failed", "report": TOO_SMALL_REPORT})
+        elif is_live and not pod["status"].get("signalled"):
+            self.update(name_of(pod), status={"report": READY_REPORT})
+        else:
+            self.stored[target] = 0 if self.copy_fails else self.stored[source] if is_live else pod["status"]["read"]
             self.update(name_of(pod), status={"phase": "Failed" if self.copy_fails else "Succeeded"})
 
     def start_application(self) -> None:
@@ -308,11 +338,13 @@ def test_migration_that_is_interrupted_after_any_step_can_be_taken_back(steps: i
     assert policy_of(cluster.objects["old"]) == ("Delete" if was_cancelled else "Retain")
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(36))
 def test_no_write_is_lost_among_concurrent_commands_pods_and_a_controller_that_creates_the_claim(seed: int) -> None:
     chance = random.Random(seed)
-    cluster = Kubernetes()
+    cluster = Kubernetes() if seed < 24 else in_service()
     cluster.waits_for_consumer = seed % 3 == 0
+    if seed >= 24:
+        Command(cluster, MOVE).run(seed - 22)
     commands = [Command(cluster, MOVE) for _ in range(3)]
     delayed: dict[int, Step] = {}
     for _ in range(500):
@@ -801,11 +833,110 @@ def test_user_can_accept_the_loss_of_encryption() -> None:
     assert choose_step(replace(MOVE, allow_unencrypted=True), observed, is_new_command=True).action == "patch"
 
 
-def test_only_a_scheduled_pod_prevents_a_migration_within_a_full_quota_and_a_replicated_namespace() -> None:
+def test_only_a_scheduled_pod_keeps_the_claim_in_service_within_a_full_quota_and_a_replicated_namespace() -> None:
     cluster = Kubernetes()
     others = {"quotas": [quota("requests.storage", "1Gi", "1Gi")], "replications": [replication("Unsupported")]}
     cluster.start_application()
-    with pytest.raises(InUse, match=r"these pods use it: app.*whenScaled"):
-        choose_step(MOVE, cluster.observe(**others), is_new_command=True)
+    assert "claimRef" not in choose_step(MOVE, cluster.observe(**others), is_new_command=True).patch["spec"]
     cluster.update("app", spec={"nodeName": None})
-    assert choose_step(MOVE, cluster.observe(**others), is_new_command=True).action == "patch"
+    assert "claimRef" in choose_step(MOVE, cluster.observe(**others), is_new_command=True).patch["spec"]
+
+
+def test_claim_does_not_go_back_while_a_pod_uses_it() -> None:
+    cluster = Kubernetes()
+    Command(cluster, MOVE).run()
+    cluster.start_application()
+    with pytest.raises(InUse, match=r"these pods use it: app.*whenScaled"):
+        Command(cluster, BACK).choose()
+
+
+def in_service() -> Kubernetes:
+    """Return a cluster whose application runs on a volume that allows a first pass."""
+    cluster = Kubernetes()
+    cluster.update("old", spec={"csi": {"driver": "other", "volumeHandle": "old"}})
+    cluster.start_application()
+    cluster.settle()
+    return cluster
+
+
+def test_pod_of_the_first_pass_also_makes_the_last_one_but_only_after_the_application_has_stopped() -> None:
+    cluster = in_service()
+    command = Command(cluster, MOVE)
+    assert not command.run()
+    assert choose_step(MOVE, cluster.observe(), is_new_command=False, until_ready=True).action == "ready"
+    assert command.choose().message == "waiting until these pods have been stopped and deleted: app"
+    assert cluster.acknowledged > 50 and cluster.volume_of(cluster.claim) is cluster.objects["old"]
+    (pod,) = (each for each in cluster.of_kind("Pod") if name_of(each) != "app")
+    assert "n1" in str(pod["spec"]["affinity"])
+    alias = cluster.objects[find_migration(cluster.observe().labelled)[1].alias_volume]
+    assert policy_of(alias) == "Retain" and not is_provisioned(from_manifest(PersistentVolume, alias))
+    cluster.delete("app")
+    assert command.run()
+    assert phase_of(pod) == "Succeeded"
+    cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+@pytest.mark.parametrize("steps", range(0, 32, 2))
+def test_migration_with_a_first_pass_can_be_repeated_or_cancelled_after_any_step(steps: int, cancels: bool) -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(min(steps, 12))
+    if steps > 12 or not cancels:
+        cluster.delete("app")
+    Command(cluster, MOVE).run(steps - 12)
+    found = find_migration(cluster.observe().labelled)
+    is_moved = not cancels or bool(found[1].destination if found else cluster.claim["spec"]["volumeName"] != "old")
+    assert Command(cluster, replace(MOVE, to_class="", cancel=True) if cancels else MOVE).run()
+    cluster.assert_intact("block" if is_moved else "other", volumes=1 + is_moved)
+
+
+def test_application_that_starts_again_just_before_the_last_pass_loses_no_write() -> None:
+    cluster = in_service()
+    command = Command(cluster, MOVE)
+    command.run(15)
+    del cluster.objects["app"]
+    taking = command.choose()
+    cluster.start_application()
+    cluster.settle()
+    cluster.take(taking)
+    assert not command.run(20)
+    del cluster.objects["app"]
+    cluster.start_application()
+    cluster.settle()
+    assert phase_of(cluster.objects.pop("app")) == "Pending"
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize(
+    ("options", "spec"),
+    [
+        ({"offline": True}, {}),
+        ({"node": "n2"}, {}),
+        ({}, {"accessModes": ["ReadWriteOncePod"]}),
+        ({}, {"volumeMode": "Block"}),
+        ({}, {"csi": None, "iscsi": {}}),
+        ({}, {"csi": None, "local": {"path": "/dev/sdb"}}),
+    ],
+)
+def test_source_that_allows_no_first_pass_is_not_mounted_until_its_pods_stop(options: Object, spec: Object) -> None:
+    cluster = in_service()
+    cluster.update("old", spec=spec)
+    command = Command(cluster, replace(MOVE, **options))
+    assert not command.run(10) and not cluster.observe().temporary
+    cluster.delete("app")
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
+
+
+def test_files_that_do_not_fit_get_one_larger_volume_while_the_claim_keeps_its_request() -> None:
+    cluster = Kubernetes()
+    cluster.needed_size = "1344Mi"
+    assert Command(cluster, MOVE).run()
+    cluster.assert_intact("block", volumes=2)
+    assert cluster.claim["spec"]["resources"] == {"requests": {"storage": "1Gi"}}
+    for request, needed in ((MOVE, "2Gi"), (replace(MOVE, size="1100Mi"), "1344Mi")):
+        cluster = Kubernetes()
+        cluster.needed_size = needed
+        with pytest.raises(FailedPrecondition, match="too small"):
+            Command(cluster, request).run()

@@ -1,0 +1,218 @@
+"""Find the PVCs that a command names, and the workloads that it stops and starts for them. This performs no I/O.
+
+An *application* is a set of PVCs that switch to their new volumes during one stop, with the StatefulSets and
+Deployments that use them. While the command has stopped a workload, an annotation of it says how to start it again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple
+
+import msgspec
+
+from curve_kube.objects.decoding import decode
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kube.objects.workloads import StatefulSet, Workload
+from curve_kubectl.migrate.state import Migration
+from curve_operator.names import MIGRATION_KEY
+from curve_storage.errors import InvalidArgument, NotFound
+
+
+class Kind(Enum):
+    """What an argument of the command can name."""
+
+    CLAIM = "pvc"
+    STATEFUL_SET = "statefulset"
+    DEPLOYMENT = "deployment"
+    NAMESPACE = "namespace"
+
+
+_OTHER_SPELLINGS = {"persistentvolumeclaim": "pvc", "sts": "statefulset", "deploy": "deployment", "ns": "namespace"}
+
+
+class Subject(NamedTuple):
+    """One argument of the command."""
+
+    kind: Kind
+    name: str
+
+
+def parse_subject(text: str) -> Subject:
+    """Parse an argument such as `statefulset/web`. Raises InvalidArgument."""
+    word, _, name = text.partition("/")
+    kind = next((each for each in Kind if each.value == _OTHER_SPELLINGS.get(word, word)), None)
+    if kind is None or not name:
+        raise InvalidArgument(
+            f"cannot migrate {text!r}",
+            todo="Use the form statefulset/NAME, deployment/NAME, namespace/NAME or pvc/NAME",
+        )
+    return Subject(kind, name)
+
+
+@dataclass(frozen=True)
+class NamespaceObjects:
+    """The objects of the namespace whose PVCs are migrated.
+
+    Attributes:
+        volumes: The PersistentVolumes of the whole cluster, by name.
+        migrations: The records of the unfinished migrations, by the name of the PVC, which may not exist at present.
+    """
+
+    claims: Mapping[str, PersistentVolumeClaim]
+    workloads: Sequence[Workload]
+    pods: Sequence[Pod]
+    volumes: Mapping[str, PersistentVolume]
+    migrations: Mapping[str, Migration]
+
+    @property
+    def claim_names(self) -> list[str]:
+        return sorted(self.claims.keys() | self.migrations.keys())
+
+    def volume_of(self, name: str) -> PersistentVolume | None:
+        claim = self.claims.get(name)
+        return self.volumes.get(claim.spec.volume_name) if claim else None
+
+
+@dataclass(frozen=True)
+class Application:
+    """PVCs that are migrated together. Without `workloads`, the user stops and starts their pods."""
+
+    claims: tuple[str, ...]
+    workloads: tuple[Workload, ...] = ()
+
+
+class Selection(NamedTuple):
+    """The applications of a command, and by the name of each PVC that it leaves out, the reason."""
+
+    applications: list[Application]
+    omitted: dict[str, str]
+
+
+def describe(workload: Workload) -> str:
+    return f"{workload.resource.kind.lower()}/{workload.name}"
+
+
+def find_replica(workload: Workload, claim: str) -> str | None:
+    """Return the ordinal of the pod that has a PVC, "" if all pods of the workload share it, or None if none has it."""
+    for template in workload.spec.volume_claim_templates:
+        if match := re.fullmatch(rf"{re.escape(template.name)}-{re.escape(workload.name)}-(\d+)", claim):
+            return match[1]
+    sources = (each.persistent_volume_claim for each in workload.spec.template.spec.volumes)
+    return "" if any(each and each.claim_name == claim for each in sources) else None
+
+
+def owns(workload: Workload, pod: Pod) -> bool:
+    """Return whether scaling a workload to zero deletes a pod."""
+    owner = pod.metadata.controller
+    if owner is None:
+        return False
+    if isinstance(workload, StatefulSet):
+        return owner.uid == workload.uid
+    return (owner.kind, owner.name) == ("ReplicaSet", f"{workload.name}-{pod.metadata.labels.get('pod-template-hash')}")
+
+
+def select(subjects: Sequence[Subject], objects: NamespaceObjects, *, is_shared: bool | None) -> Selection:
+    """Return the applications that the arguments name. Raises NotFound for a workload that does not exist.
+
+    `is_shared` says whether the new class provides shared files, and is None if the command names no class.
+    """
+    is_whole = any(each.kind is Kind.NAMESPACE for each in subjects)
+    by_name = {describe(each): each for each in objects.workloads}
+    named = [f"{each.kind.value}/{each.name}" for each in subjects if each.kind in (Kind.STATEFUL_SET, Kind.DEPLOYMENT)]
+    if missing := [each for each in named if each not in by_name]:
+        raise NotFound(f"cannot migrate {missing[0]}, which does not exist", todo="Check its name, and --namespace")
+    workloads = [each for name, each in by_name.items() if is_whole or name in named]
+    claims = {each.name for each in subjects if each.kind is Kind.CLAIM}
+    omitted = {}
+    for name in objects.claim_names:
+        if name not in claims and (is_whole or any(find_replica(each, name) is not None for each in workloads)):
+            if reason := _explain_omission(name, objects, is_shared):
+                omitted[name] = reason
+            else:
+                claims.add(name)
+    applications = [Application((name,)) for name in sorted(claims)]
+    # An operator would undo the scaling of its workload, and knows better how to stop its database.
+    for workload in (each for each in workloads if each.metadata.controller is None):
+        used = [each for each in applications if any(find_replica(workload, name) is not None for name in each.claims)]
+        if used or is_stopped(workload):
+            joined = Application(
+                tuple(sorted(name for each in used for name in each.claims)),
+                (*(other for each in used for other in each.workloads), workload),
+            )
+            applications = [*(each for each in applications if each not in used), joined]
+    return Selection(applications, omitted)
+
+
+def _explain_omission(name: str, objects: NamespaceObjects, is_shared: bool | None) -> str:
+    """Return why a PVC of a workload or namespace stays where it is, or "" if it is migrated."""
+    if name in objects.migrations:
+        return ""
+    claim = objects.claims[name]
+    if not claim.spec.volume_name:
+        return "it has no volume"
+    if any(each.kind == "Pod" and each.controller for each in claim.metadata.owner_references):
+        return "it is deleted with its pod"
+    needs_shared = claim.spec.volume_mode != "Block" and bool(
+        {"ReadWriteMany", "ReadOnlyMany"} & set(claim.spec.access_modes)
+    )
+    if is_shared is None or needs_shared == is_shared:
+        return ""
+    if needs_shared:
+        return "several nodes can mount it, so it needs a class such as curve-fs"
+    return "it needs no shared file system. To move it there anyway, name it as pvc/NAME"
+
+
+class Stop(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a workload had before the command stopped it. `deletes_claims` stands for `whenScaled: Delete`."""
+
+    replicas: int
+    deletes_claims: bool = False
+
+
+def is_stopped(workload: Workload) -> bool:
+    """Return whether a command has stopped a workload, and has not finished starting it again."""
+    return MIGRATION_KEY in workload.metadata.annotations
+
+
+def _read_stop(workload: Workload) -> Stop:
+    try:
+        return decode(workload.metadata.annotations[MIGRATION_KEY].encode(), Stop)
+    except msgspec.MsgspecError as error:
+        raise InvalidArgument(
+            f"cannot read the annotation {MIGRATION_KEY} of {describe(workload)}: {error}",
+            todo="Remove the annotation, and scale the workload yourself",
+        ) from None
+
+
+def _deletes_claims(workload: Workload) -> bool:
+    return workload.spec.persistent_volume_claim_retention_policy.when_scaled == "Delete"
+
+
+def _when_scaled(policy: str) -> Manifest:
+    return {"persistentVolumeClaimRetentionPolicy": {"whenScaled": policy}}
+
+
+def plan_stop(workload: Workload) -> Manifest | None:
+    """Return the patch that scales a workload to zero and keeps its PVCs, or None if it has no replicas."""
+    if workload.spec.replicas == 0:
+        return None
+    stop = _read_stop(workload) if is_stopped(workload) else Stop(workload.spec.replicas, _deletes_claims(workload))
+    return {
+        "metadata": {"annotations": {MIGRATION_KEY: msgspec.json.encode(stop).decode()}},
+        "spec": {"replicas": 0, **(_when_scaled("Retain") if _deletes_claims(workload) else {})},
+    }
+
+
+def plan_restart(workload: Workload) -> Manifest | None:
+    """Return the patch that gives a stopped workload its replicas again, or None if nothing is left to restore."""
+    stop = _read_stop(workload)
+    spec: Manifest = {"replicas": stop.replicas} if workload.spec.replicas == 0 and stop.replicas else {}
+    if stop.deletes_claims and not _deletes_claims(workload):
+        spec |= _when_scaled("Delete")
+    return {"spec": spec} if spec else None

@@ -1,0 +1,198 @@
+"""Migrate the PVCs of applications in parallel, and stop each application only for its last changes.
+
+Each PVC has its own `Migrator`, which alone keeps its data safe: no pod can start with a PVC during its last pass,
+whatever happens to the workload. This module only decides when the pods stop and start.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from typing import Final, TypeVar
+
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import Workload
+from curve_kubectl.client import Kubectl
+from curve_kubectl.migrate.applications import Application, describe, is_stopped, owns, plan_restart, plan_stop
+from curve_kubectl.migrate.migrator import HOW_TO_CONTINUE, Goal, Migrator, report
+from curve_kubectl.migrate.state import Request
+from curve_operator import names
+from curve_operator.names import MIGRATION_KEY
+from curve_storage.errors import Aborted, CurveError, InUse
+
+T = TypeVar("T")
+
+_MANAGER: Final = "curve-migrate"
+_GUARD_SECONDS = 2.0
+"""How often a stopped workload is checked for replicas that something has added."""
+
+
+def _run_all(function: Callable[[T], object], items: Iterable[T], threads: int) -> list[CurveError]:
+    """Call a function for each item in parallel, and return the errors once all calls have ended."""
+    with ThreadPoolExecutor(max(threads, 1)) as pool:
+        calls = [pool.submit(function, each) for each in items]
+    errors = []
+    for call in calls:
+        try:
+            call.result()
+        except CurveError as error:
+            errors.append(error)
+    return errors
+
+
+class Coordinator:
+    """Runs the migrations of one command.
+
+    Args:
+        user: A client for the namespace of the PVCs.
+        requests: The request for each PVC, by its name.
+        drivers: For each of Curve's CSI drivers, whether it is the file system driver.
+        parallel: How many applications are migrated at once, and how many PVCs are in their first pass.
+    """
+
+    def __init__(
+        self, user: Kubectl, requests: Mapping[str, Request], drivers: Mapping[str, bool], parallel: int, timeout: float
+    ) -> None:
+        self._user = user
+        self._requests = requests
+        self._drivers = drivers
+        self._parallel = parallel
+        self._timeout = timeout
+        self._first_passes = threading.Semaphore(parallel)
+        self._interrupted = threading.Event()
+
+    def run(self, applications: Sequence[Application]) -> list[CurveError]:
+        """Migrate the applications, and return the errors. The failure of one does not affect the others."""
+        errors: list[CurveError] = []
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                errors += pool.submit(
+                    _run_all, lambda each: errors.extend(self._migrate(each)), applications, self._parallel
+                ).result()
+            finally:
+                self._interrupted.set()
+        return errors
+
+    def _create_migrator(self, claim: str) -> Migrator:
+        return Migrator(self._user, self._requests[claim], self._drivers, self._interrupted)
+
+    def _migrate(self, application: Application) -> list[CurveError]:
+        if self._interrupted.is_set():
+            return []
+        claims = application.claims
+        is_resumed = any(map(is_stopped, application.workloads))
+        # A PVC that cannot move should be found before the others have been copied.
+        checked = map(self._create_migrator, claims if len(claims) > 1 and not is_resumed else ())
+        if errors := _run_all(Migrator.check, checked, self._parallel):
+            return errors
+        migrators = [self._create_migrator(name) for name in claims]
+        if not is_resumed and (errors := _run_all(self._prepare, migrators, self._parallel)):
+            return errors
+        pending = [each for each in migrators if not each.is_done]
+        if pending and (errors := self._finish(application, pending)):
+            return errors
+        for workload in application.workloads:
+            self._restart(workload)
+        return _run_all(
+            lambda each: each.run(self._timeout), [each for each in pending if not each.is_done], self._parallel
+        )
+
+    def _prepare(self, migrator: Migrator) -> None:
+        with self._first_passes:
+            migrator.run(self._timeout, Goal.READY)
+
+    def _finish(self, application: Application, migrators: Sequence[Migrator]) -> list[CurveError]:
+        """Stop the application, and keep it stopped until all its PVCs have their new volumes or have failed."""
+        # A cancellation keeps a stopped workload stopped until its PVCs are usable, but stops no other.
+        is_cancelling = any(each.request.cancel for each in migrators)
+        workloads = [each for each in application.workloads if is_stopped(each) or not is_cancelling]
+        if workloads and not any(map(is_stopped, workloads)):
+            self._await_other_pods(workloads, [each.request.name for each in migrators])
+        whole_copies = threading.Semaphore(self._parallel)
+        ended = threading.Event()
+
+        def finish(migrator: Migrator) -> None:
+            with nullcontext() if migrator.has_first_pass else whole_copies:
+                migrator.run(self._timeout, Goal.SWITCHED)
+
+        def guard() -> None:
+            # A new pod cannot start, but one that has been scheduled keeps its PVC from being replaced.
+            while not ended.wait(_GUARD_SECONDS):
+                for workload in workloads:
+                    with suppress(CurveError):
+                        self._stop(workload)
+
+        for workload in workloads:
+            self._stop(workload)
+        guardian = threading.Thread(target=guard)
+        guardian.start()
+        try:
+            errors = _run_all(finish, migrators, len(migrators))
+        finally:
+            ended.set()
+            guardian.join()
+        for workload in workloads if errors else ():
+            self._report(workload, "remains stopped. Repeat the command, or run it with --cancel instead of --to-class")
+        return errors
+
+    def _await_other_pods(self, workloads: Sequence[Workload], claims: Sequence[str]) -> None:
+        """Wait until only the workloads use the PVCs, so that their stop does not last longer than it must."""
+        deadline = time.monotonic() + self._timeout
+        reported: list[str] = []
+        while others := [
+            pod.name
+            for pod in self._user.list(Pod)
+            if pod.spec.node_name and set(claims) & set(pod.claim_names)
+            if not any(owns(each, pod) for each in workloads)
+        ]:
+            if others != reported:
+                self._report(workloads[0], f"waiting until you have deleted these pods: {names.abbreviate(others)}")
+                reported = others
+            if time.monotonic() > deadline or self._interrupted.wait(_GUARD_SECONDS):
+                raise InUse(
+                    f"cannot finish the migration while these pods use its PVCs: {names.abbreviate(others)}",
+                    todo=f"Stop them, and delete those that have completed. {HOW_TO_CONTINUE}",
+                )
+
+    def _stop(self, workload: Workload) -> None:
+        while not self._interrupted.is_set() and (current := self._read(workload)) and (patch := plan_stop(current)):
+            if self._patch(current, patch):
+                is_repeated = is_stopped(current)
+                text = "stopping it again. Suspend the tool that has started it" if is_repeated else "stopping it"
+                self._report(workload, text)
+                return
+
+    def _restart(self, workload: Workload) -> None:
+        while (current := self._read(workload)) and is_stopped(current):
+            if patch := plan_restart(current):
+                if self._patch(current, patch):
+                    self._report(workload, "starting it again")
+                continue
+            # Server-side apply, which Helm uses, would refuse to change the fields that this command has set.
+            manifest = self._user.get_manifest(type(workload), workload.name) or {}
+            managers = manifest.get("metadata", {}).get("managedFields", [])
+            others = [each for each in managers if each.get("manager") != _MANAGER]
+            self._patch(current, {"metadata": {"annotations": {MIGRATION_KEY: None}, "managedFields": others}})
+
+    def _read(self, workload: Workload) -> Workload | None:
+        return self._user.get(type(workload), workload.name)
+
+    def _patch(self, workload: Workload, changes: Manifest) -> bool:
+        """Patch a workload, and return False if it has changed since it was read."""
+        version = workload.metadata.resource_version
+        try:
+            self._user.call(
+                lambda kube: kube.patch(
+                    type(workload), workload.name, workload.namespace, changes, version=version, manager=_MANAGER
+                )
+            )
+        except Aborted:
+            return False
+        return True
+
+    def _report(self, workload: Workload, message: str) -> None:
+        report(f"{workload.namespace}/{describe(workload)}: {message}")

@@ -1,0 +1,137 @@
+"""Which PVCs `kubectl curve migrate` takes, how it stops their workloads, and where it puts local volumes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_kube.objects.core import Node
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import CSIStorageCapacity, PersistentVolume, PersistentVolumeClaim
+from curve_kube.objects.workloads import Deployment, StatefulSet, Workload
+from curve_kubectl.migrate.applications import (
+    NamespaceObjects,
+    describe,
+    parse_subject,
+    plan_restart,
+    plan_stop,
+    select,
+)
+from curve_kubectl.migrate.placement import LocalClass, place
+from curve_kubectl.migrate.state import Migration
+from curve_storage.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tests.unit.operator.test_migration_plan import merge
+
+WEB = ["data-web-0", "data-web-1", "log-web-0", "log-web-1"]
+
+
+def mounting(*claims: str, **spec: Any) -> dict[str, Any]:
+    return {"volumes": [{"persistentVolumeClaim": {"claimName": each}} for each in claims], **spec}
+
+
+def web(**pod_spec: Any) -> Workload:
+    templates = [{"metadata": {"name": each}} for each in ("data", "log")]
+    spec = {"volumeClaimTemplates": templates, "template": {"spec": pod_spec}}
+    return from_manifest(StatefulSet, {"metadata": {"name": "web"}, "spec": spec})
+
+
+def deployment(name: str, *claims: str, **metadata: Any) -> Workload:
+    spec = {"template": {"spec": mounting(*claims)}}
+    return from_manifest(Deployment, {"metadata": {"name": name, **metadata}, "spec": spec})
+
+
+def namespace(workloads: list[Workload], names: list[str], **specs: dict[str, Any]) -> NamespaceObjects:
+    specs = {name: {} for name in names} | specs
+    claims = {
+        name: from_manifest(PersistentVolumeClaim, {"spec": {"volumeName": name, **specs[name]}}) for name in specs
+    }
+    volume = from_manifest(PersistentVolume, {"spec": {"capacity": {"storage": "1Gi"}}})
+    return NamespaceObjects(claims, workloads, [], dict.fromkeys(specs, volume), {})
+
+
+def groups(objects: NamespaceObjects, *subjects: str, is_shared: bool = False) -> set[str]:
+    applications, _ = select([parse_subject(each) for each in subjects], objects, is_shared=is_shared)
+    return {" ".join([*map(describe, each.workloads), *each.claims]) for each in applications}
+
+
+def test_namespace_is_divided_into_applications_that_share_no_claim() -> None:
+    operated = deployment("db", "db", ownerReferences=[{"kind": "Database", "controller": True}])
+    workloads = [web(), deployment("a", "one"), deployment("b", "one", "two"), deployment("stateless"), operated]
+    shared = {"accessModes": ["ReadWriteMany"]}
+    objects = namespace(workloads, [*WEB, "data-web-admin-0", "one", "two", "db"], media=shared, new={"volumeName": ""})
+    stateful_set = " ".join(["statefulset/web", *WEB])
+    assert groups(objects, "ns/shop") == {stateful_set, "deployment/a deployment/b one two", "data-web-admin-0", "db"}
+    assert groups(objects, "ns/shop", is_shared=True) == {"media"}
+    assert groups(objects, "sts/web", "pvc/one") == {stateful_set, "one"}
+    with pytest.raises(NotFound, match="statefulset/a"):
+        groups(objects, "sts/a")
+
+
+def test_claim_that_an_interrupted_command_has_deleted_is_found_by_its_record() -> None:
+    objects = replace(namespace([web()], []), migrations={"data-web-0": Migration("migrate-1", {}, "Delete")})
+    assert groups(objects, "sts/web") == {"statefulset/web data-web-0"}
+
+
+def test_stop_keeps_the_claims_and_the_restart_restores_what_the_workload_had_at_first() -> None:
+    original = {"replicas": 3, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}
+    manifest: dict[str, Any] = {}
+    for meddling in (original, {"replicas": 1}):
+        merge(manifest, {"spec": meddling})
+        merge(manifest, plan_stop(from_manifest(StatefulSet, manifest)))
+        assert manifest["spec"] == {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}}
+    merge(manifest, plan_restart(from_manifest(StatefulSet, manifest)))
+    assert manifest["spec"] == original and plan_restart(from_manifest(StatefulSet, manifest)) is None
+
+
+def local_class(**free: str) -> LocalClass:
+    nodes = [
+        {
+            "metadata": {"name": name, "labels": {"node": name}},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        }
+        for name in free
+    ]
+    capacities = [
+        {"storageClassName": "local", "nodeTopology": {"matchLabels": {"node": name}}, "capacity": size}
+        for name, size in free.items()
+    ]
+    return LocalClass(
+        "local",
+        [from_manifest(Node, each) for each in nodes],
+        [from_manifest(CSIStorageCapacity, each) for each in capacities],
+    )
+
+
+def running(objects: NamespaceObjects, *nodes: str) -> NamespaceObjects:
+    specs = [mounting(f"data-web-{number}", f"log-web-{number}", nodeName=node) for number, node in enumerate(nodes)]
+    return replace(objects, pods=[from_manifest(Pod, {"spec": each}) for each in specs])
+
+
+@pytest.mark.parametrize(("pods", "expected"), [("ba", "baba"), ("c", "cbcb"), ("", "cbcb")])
+def test_local_volumes_follow_their_pods_and_stopped_replicas_get_nodes_of_their_own(pods: str, expected: str) -> None:
+    objects = running(namespace([web()], WEB), *pods)
+    assert "".join(place(WEB, objects, local_class(a="2Gi", b="3Gi", c="9Gi")).values()) == expected
+
+
+def test_repeated_command_keeps_the_nodes_that_it_has_recorded() -> None:
+    record = Migration("migrate-1", {}, "Delete", to_class="local", node="b")
+    objects = replace(namespace([web()], WEB), migrations={"log-web-1": record})
+    assert "".join(place(WEB, objects, local_class(a="2Gi", b="9Gi")).values()) == "abab"
+
+
+def test_no_node_is_guessed_for_a_directory_that_could_be_on_any() -> None:
+    directory = from_manifest(PersistentVolume, {"spec": {"hostPath": {}, "capacity": {"storage": "1Gi"}}})
+    objects = replace(namespace([web()], WEB), volumes=dict.fromkeys(WEB, directory))
+    assert place(WEB, objects, local_class(a="9Gi", b="9Gi")) == dict.fromkeys(WEB, "")
+
+
+def test_two_replicas_never_get_one_node() -> None:
+    local = local_class(a="9Gi", b="9Gi", c="1Mi")
+    with pytest.raises(FailedPrecondition, match="data-web-0 and data-web-1"):
+        place(WEB, running(namespace([web()], WEB), "a", "a"), local)
+    for workload, names in ((web(nodeSelector={"node": "a"}), WEB), (web(), [*WEB, "data-web-2"])):
+        with pytest.raises(ResourceExhausted):
+            place(names, namespace([workload], names), local)
