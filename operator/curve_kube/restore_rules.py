@@ -12,8 +12,12 @@ from typing import NamedTuple
 
 from curve_storage.errors import Corruption
 from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.units import format_quantity
 
 _CLOCK_TOLERANCE_MS = 86_400_000
+BIND_ORPHAN = (
+    "To use that volume, create its PersistentVolume as in examples/existing-volume.yaml of Curve's repository"
+)
 
 
 class Recency(NamedTuple):
@@ -60,6 +64,14 @@ class Condition(Enum):
 def claim_of_backup(labels: Mapping[str, str], volume_labels: Mapping[str, str]) -> str:
     """Return the PVC of a backup as NAMESPACE/NAME, or "". In a manual one, only the labels of the volume name it."""
     return labels.get(CLAIM_LABEL) or volume_labels.get(CLAIM_LABEL, "")
+
+
+def describe_orphan(name: str, handle: str, size: int) -> str:
+    """Return why a PVC must not get another source, with the values that the volume's PersistentVolume needs."""
+    return (
+        f"its newest data may be in the volume {name}, which has no PersistentVolume (volumeHandle: {handle}, "
+        f"storage: {format_quantity(max(size, 1))})"
+    )
 
 
 class NamespaceHistory:

@@ -191,6 +191,12 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
                 f"its volume has been purged from the trash. To use an older source, delete pv/{each.id} and any PVC "
                 "that is bound to it, and repeat the command"
             )
+    for each in filter(request.admits, found.orphans):
+        restore = restores[each.namespace, each.name] = Restore(each, request.to or each.namespace)
+        restore.fail(
+            f"the volume {each.id} has no PersistentVolume. {restore_rules.BIND_ORPHAN}. To do without its data, name "
+            "another source with --from"
+        )
     for each in filter(request.admits, found.sources):
         other = restores.get((each.namespace, each.name))
         if each not in usable and (other is None or other.source.taken <= each.taken):

@@ -16,7 +16,8 @@ from functools import cache
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
-from curve_kubectl import recorded_volume, restore_sources
+from curve_kube.restore_rules import describe_orphan
+from curve_kubectl import recorded_volume, restore_orphans, restore_sources
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.migrate.state import claim_ref_of, is_being_reclaimed
 from curve_kubectl.recorded_volume import TrashEntry
@@ -40,11 +41,13 @@ class Findings:
         sources: Oldest first.
         origins: The former sources that earlier commands have bound to the present PVCs.
         purged: The volumes that were purged from the trash after an earlier command had failed to take them out.
+        orphans: The volumes that have no PersistentVolume; see `restore_orphans`.
     """
 
     sources: list[Source] = field(default_factory=list)
     origins: list[Source] = field(default_factory=list)
     purged: list[Source] = field(default_factory=list)
+    orphans: list[Source] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
     def add(self, sources: list[Source], warnings: list[str]) -> None:
@@ -64,9 +67,10 @@ def search(
     """Return at least the sources of these kinds for the PVCs of a namespace, or of all for "". Raises CurveError."""
     found = Findings()
     status = curve("status")
+    cluster = status["cluster_id"]
     # The PersistentVolumes are read before the trash, so that one that moves there in between is not missed.
     seconds = RELEASE_SECONDS if Kind.TRASH in kinds or Kind.RETAINED in kinds else 0.0
-    volumes, claim_uids = _list_volumes(kubectl, drivers, status["cluster_id"], namespace, seconds)
+    volumes, claim_uids = _list_volumes(kubectl, drivers, cluster, namespace, seconds)
     if Kind.TRASH in kinds:
         with _explaining_failure(Kind.TRASH):
             _add_trash(found, curve, drivers, namespace)
@@ -88,8 +92,17 @@ def search(
         with _explaining_failure(Kind.BACKUP):
             backups, warnings = restore_sources.parse_backups(curve("backup", "list", *only))
         found.add(restore_sources.complete_backups(backups, list(by_handle.values()), datetime.now(UTC)), warnings)
+    owners = {each.volume: each.claim_name for each in found.sources if each.cluster == cluster}
     if Kind.SNAPSHOT in kinds:
-        _add_snapshots(found, kubectl, drivers, status["cluster_id"], namespace, by_handle)
+        owners |= _add_snapshots(found, kubectl, drivers, cluster, namespace, by_handle)
+    if Kind.RETAINED in kinds:
+        with _explaining_failure(Kind.RETAINED):
+            orphans = restore_orphans.find(
+                kubectl, curve, drivers, cluster, namespace=namespace, known=by_handle, owners=owners
+            )
+        for claim, orphan in orphans:
+            if namespace or not claim.startswith(f"{kubectl.namespace}/"):
+                _add_orphan(found, claim, orphan)
     # Curve's own namespace has only the temporary PVCs of migrations.
     wanted = [each for each in found.sources if namespace or each.is_copied or each.namespace != kubectl.namespace]
     found.sources, warnings = restore_sources.sort(wanted, datetime.now(UTC))
@@ -184,6 +197,12 @@ def _add_volume(found: Findings, source: Source, volume: PersistentVolume, claim
         found.sources.append(replace(source, taken=datetime.now(UTC)) if is_current else source)
 
 
+def _add_orphan(found: Findings, claim: str, volume: restore_orphans.LiveVolume) -> None:
+    with _skipping_invalid(found, f"the volume {volume.name}"):
+        found.orphans.append(restore_sources.from_orphan(claim, volume, datetime.now(UTC)))
+        found.warnings.append(f"{claim}: {describe_orphan(volume.name, volume.handle, volume.size)}")
+
+
 def _add_trash(found: Findings, curve: Curve, drivers: Mapping[str, bool], namespace: str) -> None:
     if False in drivers.values():
         found.add(*restore_sources.parse_trash(curve("volume", "list", "--deleted"), "", drivers, namespace))
@@ -201,7 +220,9 @@ def _add_snapshots(
     cluster: str,
     namespace: str,
     volumes: Mapping[str, Source],
-) -> None:
+) -> dict[str, str]:
+    """Add the snapshots of PVCs, and return those PVCs by the CSI IDs of the volumes that they had then."""
+    owners = {}
     snapshots = kubectl.list_optional(VolumeSnapshot, namespace)
     contents = {each.name: each for each in kubectl.list(VolumeSnapshotContent)} if snapshots else {}
     others = [*found.sources, *volumes.values()]
@@ -215,3 +236,5 @@ def _add_snapshots(
             source = restore_sources.from_snapshot(snapshot, content, drivers[content.spec.driver], volumes)
             if source and source.cluster == cluster:
                 found.sources.append(restore_sources.complete_snapshot(source, find_uid(source.namespace), others))
+                owners[content.spec.source.volume_handle] = source.claim_name
+    return owners

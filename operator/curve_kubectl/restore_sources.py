@@ -31,6 +31,7 @@ from curve_kube.quantities import parse_quantity
 from curve_kube.restore_rules import Condition, NamespaceHistory, Recency, claim_of_backup
 from curve_kubectl import recorded_volume
 from curve_kubectl.recorded_volume import RecordedSpec, TrashEntry
+from curve_kubectl.restore_orphans import LiveVolume
 from curve_operator import names
 from curve_storage.errors import CurveError, InvalidArgument
 from curve_storage.telemetry import claims
@@ -100,6 +101,10 @@ class Source:
         return self.claim.metadata.namespace
 
     @property
+    def claim_name(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+    @property
     def storage_class(self) -> str:
         return self.claim.spec.storage_class_name
 
@@ -117,7 +122,7 @@ class Source:
         return self.binding is None
 
     def __str__(self) -> str:
-        return f"{self.namespace}/{self.name} as of {format_time(self.taken)}"
+        return f"{self.claim_name} as of {format_time(self.taken)}"
 
 
 def format_time(time: datetime) -> str:
@@ -343,6 +348,26 @@ def from_volume(volume: PersistentVolume, shared: bool) -> Source:
         handle=volume.handle,
         binding=volume.spec,
         is_replaced=claim_record.REPLACED_ANNOTATION in annotations,
+    )
+
+
+def from_orphan(claim: str, volume: LiveVolume, now: datetime) -> Source:
+    """Return a volume without a PersistentVolume as a source that cannot be used. Raises ValueError for an invalid PVC.
+
+    It is unknown when the volume was last written, so it counts as current.
+    """
+    namespace, _, name = claim.partition("/")
+    return Source(
+        Kind.RETAINED,
+        volume.name,
+        now,
+        _guess_record(namespace, name, shared=volume.shared),
+        cluster=recorded_volume.cluster_of(volume.handle),
+        volume=volume.name,
+        shared=volume.shared,
+        size=volume.size,
+        namespace_uid="",
+        handle=volume.handle,
     )
 
 

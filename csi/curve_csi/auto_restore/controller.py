@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from curve_csi.auto_restore import catalog
+from curve_csi.auto_restore.adopted_volumes import AdoptedVolumes
 from curve_csi.auto_restore.catalog import SETTING, FormerCluster, NewVolume
 from curve_csi.auto_restore.listing import Listing
 from curve_csi.auto_restore.records import Restore, StoredRecord
@@ -28,7 +29,7 @@ from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec.labels import claim_labels
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveCluster
-from curve_kube.objects.meta import HELM_RELEASE, ObjectReference
+from curve_kube.objects.meta import HELM_RELEASE, Manifest, ObjectReference
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
@@ -51,6 +52,7 @@ class AutoRestore:
         self._namespace, _, self._cluster_name = options.cluster_resource.partition("/")
         self._backend = FilesystemBackend(cluster)
         self._listing = Listing(self._backend.backups, cluster.clock)
+        self._adopted = AdoptedVolumes(kube, cluster, options.driver, is_shared=self._is_shared)
         self._events = KubeObjects(kube, {options.kind: options.driver}, cluster.clock)
 
     def __getattr__(self, method: str) -> Any:
@@ -60,7 +62,7 @@ class AutoRestore:
         if request.HasField("volume_content_source"):
             return await self._pass_on(request, context)
         if not (name := claim_labels(request.parameters).get(CLAIM_LABEL)):
-            if await self._read_setting():
+            if await self._parse_setting(await self._read_spec()):
                 raise FailedPrecondition(
                     "cannot look for a backup: the request names no PVC",
                     todo=f"Run the provisioner with --extra-create-metadata, or remove {SETTING}",
@@ -82,8 +84,8 @@ class AutoRestore:
         response: csi.CreateVolumeResponse = await self._inner.CreateVolume(request, context)
         return response
 
-    async def _read_setting(self) -> FormerCluster | None:
-        """Return the former cluster that the CurveCluster names, or None if it names none or the present one."""
+    async def _read_spec(self) -> Manifest:
+        """Return the spec of the CurveCluster. Raises Unavailable if that does not exist."""
         resource = await self._kube.get(CurveCluster, self._cluster_name, self._namespace)
         if resource is None:
             raise Unavailable(
@@ -91,7 +93,11 @@ class AutoRestore:
                 where=f"{self._namespace}/{self._cluster_name}",
                 todo="The PVC waits until it has been created",
             )
-        setting = resource.spec.get("backup", {}).get("restoreFrom")
+        return resource.spec
+
+    async def _parse_setting(self, spec: Manifest) -> FormerCluster | None:
+        """Return the former cluster that the CurveCluster names, or None if it names none or the present one."""
+        setting = spec.get("backup", {}).get("restoreFrom")
         if not setting or setting["clusterId"] == await self._backend.cluster_id():
             return None
         try:
@@ -105,7 +111,12 @@ class AutoRestore:
     ) -> csi.CreateVolumeResponse:
         """Decide what a PVC gets for which no restore has begun, and create that."""
         is_chosen_by_user = RESTORE_FROM in claim.metadata.annotations
-        if (former := await self._read_setting()) is None:
+        spec = await self._read_spec()
+        # An adopted cluster keeps its ID, so this also applies if the setting names the present cluster.
+        expects_data = spec.get("backup", {}).get("restoreFrom") and not is_chosen_by_user
+        if expects_data and spec.get("earlierData", {}).get("adopt"):
+            await self._adopted.check_none_left(f"{claim.namespace}/{claim.name}", request.name)
+        if (former := await self._parse_setting(spec)) is None:
             if is_chosen_by_user:
                 raise FailedPrecondition(
                     f"cannot restore the backup that the annotation {RESTORE_FROM} names: {SETTING} names no former "

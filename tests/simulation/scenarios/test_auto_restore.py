@@ -29,7 +29,7 @@ from curve_kube.client import KubeClient
 from curve_kube.connection import Request
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import HELM_RELEASE, Manifest
-from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, FailedPrecondition, Unavailable
@@ -270,6 +270,42 @@ def test_claim_waits_for_the_bucket_and_gets_its_newest_backup_once(former: Form
         assert restored.startswith("CurveCreatedFromBackup") and former.backups[-1] in restored
         assert without_backup.startswith("CurveCreatedEmpty") and "has no backup of it" in without_backup
         assert "an earlier PVC of this name has been restored" in used
+
+    run(former, scenario)
+
+
+@pytest.mark.parametrize("names_itself", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_claim_waits_while_an_adopted_cluster_has_its_volume(former: Former, names_itself: bool) -> None:
+    async def scenario(new: NewCluster) -> None:
+        lost = new.add_claim()
+        handle = (await new.create_volume(lost)).volume_id
+        cluster = await FilesystemBackend(new.admin.connection).cluster_id()
+        # Kubernetes loses its state, and Curve is installed again on its disks.
+        new.api.collections["leases"] = []
+        new.api.collections["curveclusters"][0]["spec"]["earlierData"] = {"adopt": cluster}
+        if names_itself:
+            new.backup_spec["restoreFrom"] = {"clusterId": cluster}
+        new.restart_controller()
+        claim = new.add_claim()
+        with pytest.raises(FailedPrecondition, match=f"no PersistentVolume .volumeHandle: {handle},"):
+            await new.create_volume(claim)
+        assert await new.list_volumes() == {handle}
+        other = new.add_claim("other")
+        assert await new.provision(other) == new.empty
+        # A repeated call does not take its own volume for a lost one.
+        new.restart_controller()
+        assert await new.provision(other) == new.empty
+
+        # The PVC must not be provisioned just before Kubernetes binds it.
+        reference = {"namespace": "shop", "name": "data"}
+        name = f"pvc-{lost['metadata']['uid']}"
+        new.api.add(PersistentVolume, {"metadata": {"name": name}, "spec": {"claimRef": reference}})
+        with pytest.raises(FailedPrecondition, match="no PersistentVolume"):
+            await new.create_volume(claim)
+        reference["uid"] = claim["metadata"]["uid"]
+        await new.create_volume(new.add_claim())
+
+        assert await new.provision(new.add_claim("other", annotations={RESTORE_FROM: NO_BACKUP})) == new.empty
 
     run(former, scenario)
 

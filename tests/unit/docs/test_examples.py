@@ -12,8 +12,9 @@ import pytest
 import yaml
 
 from curve_csi.block import io_limits
+from curve_csi.block import volume_id as block_id
 from curve_csi.block.parameters import KNOWN as BLOCK_PARAMETERS
-from curve_csi.fs import volume_id
+from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
@@ -39,6 +40,7 @@ FOREIGN = [
 MANIFESTS = [path for path in FILES if path not in HELM_VALUES + FOREIGN]
 CUSTOM_KINDS = {kind.kind: kind for kind in ALL}
 PARAMETERS = {"block.csi.curve.io": BLOCK_PARAMETERS, "fs.csi.curve.io": FS_PARAMETERS}
+HANDLE_PARSERS = {"block.csi.curve.io": block_id.parse, "fs.csi.curve.io": fs_id.parse}
 
 
 def relative_name(path: Path) -> str:
@@ -72,8 +74,7 @@ def test_example_manifest_is_valid(path: Path) -> None:
         elif item["kind"] == "VolumeAttributesClass":
             io_limits.parse_mutable(item["parameters"])
         elif item["kind"] == "PersistentVolume":
-            assert item["spec"]["csi"]["driver"] in PARAMETERS
-            volume_id.parse(item["spec"]["csi"]["volumeHandle"])
+            HANDLE_PARSERS[item["spec"]["csi"]["driver"]](item["spec"]["csi"]["volumeHandle"])
         elif item["kind"] == "PersistentVolumeClaim" and "volumeName" in item["spec"]:
             assert item["spec"]["volumeName"] in names_of_kind("PersistentVolume", [path])
         elif item["kind"] == "PersistentVolumeClaim":

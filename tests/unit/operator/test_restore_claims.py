@@ -24,8 +24,12 @@ from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import Corruption, InvalidArgument, NotFound, Unavailable
+from curve_storage.model.holder import ReplicationHolder
+from curve_storage.model.standby_content import Empty
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc import holder_messages
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL, labels_for
 from curve_storage.units import GiB, MiB
 
 
@@ -53,11 +57,26 @@ def manual_backup(claim: str, second: int, **fields: Any) -> dict[str, Any]:
     return backup(claim, second, volume_labels={CLAIM_LABEL: claim}, **fields) | {"labels": {}}
 
 
+def live_volume(number: int, claim: str = "", path: str = "/csi/pvc-live", **fields: Any) -> dict[str, Any]:
+    """Return a row of `curve volume list`."""
+    labels = {CLAIM_LABEL: claim} | fields.pop("labels", {})
+    return message_to_dict(mds.Volume(id=number, path=path, size=GiB, labels=labels, **fields))
+
+
+def usage(directory: str, claim: str = "") -> dict[str, Any]:
+    """Return the output of `curve fs usage` for a file system with one quota directory."""
+    return {"directories": [{"name": directory, "claim": claim, "max_bytes": GiB}]}
+
+
 def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others: Any) -> Any:
     """Return a `curve` function for a cluster with these backups and an empty trash."""
     replies = {"status": {"cluster_id": "c", "backups": {"store": store}}, "backup": rows, "volume": [], "fs": []}
-    replies |= {"--recursive": [{"id": 1}]} | others
-    return lambda *words: [] if "trash" in words else replies.get(words[-1], replies[words[0]])
+    replies |= {"--recursive": [live_volume(1)]} | others
+    return lambda *words: (
+        []
+        if "trash" in words
+        else replies.get(words[-1], {"directories": []} if "usage" in words else replies[words[0]])
+    )
 
 
 def kubernetes(*objects: Any) -> Any:
@@ -298,6 +317,7 @@ def snapshot(second: int, *, owner: str = "own") -> list[Any]:
     }
     status = {"snapshotHandle": "1.c.default.9.1", "creationTime": second * 10**9, "readyToUse": True}
     spec = {"driver": "block", "volumeSnapshotRef": {"uid": owner}, "sourceVolumeMode": "Block"}
+    spec["source"] = {"volumeHandle": "1.c.default.9"}
     return [
         from_manifest(VolumeSnapshot, taken | {"status": {"boundVolumeSnapshotContentName": "content"}}),
         from_manifest(VolumeSnapshotContent, {"metadata": {"name": "content"}, "spec": spec, "status": status}),
@@ -371,7 +391,7 @@ def test_volume_that_was_purged_after_a_failed_recovery_is_not_reported_as_resto
 @pytest.mark.parametrize(("directory", "is_purged"), [("pvc-1", False), ("pvc-2", True)])
 def test_shared_volume_that_was_taken_back_must_exist(directory: str, is_purged: bool) -> None:
     reserved = volume("old", 2, "Available", uid="", annotations=TAKEN_BACK, handle="1.c/shared/pvc-1")
-    curve = answering([], fs=[{"name": "shared", "status": "ready"}], shared={"directories": [{"name": directory}]})
+    curve = answering([], fs=[{"name": "shared", "status": "ready"}], shared=usage(directory))
     findings = restore_search.search(kubernetes(reserved), curve, {"block": True}, "a", set(Kind))
     assert (len(findings.purged), len(findings.sources)) == (is_purged, not is_purged)
 
@@ -444,3 +464,67 @@ def test_bucket_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
         plan(volume("old", 9), curve=without_bucket(None))
     assert plan(volume("old", 9), curve=without_bucket(None), sources=["retained"]).result == "planned"
     assert plan(volume("old", 9), curve=without_bucket("")).result == "planned"
+
+
+def with_live(row: dict[str, Any]) -> Any:
+    return answering([backup("a/db", 5)], **{"--recursive": [row]})
+
+
+@pytest.mark.parametrize(
+    ("row", "objects"),
+    [
+        (live_volume(9, "a/db"), []),
+        (live_volume(9, "a/db"), [bound_claim("empty")]),
+        # The driver has cleared the labels, so only the backup or the snapshot tells whose volume it is.
+        (live_volume(9, path="/csi/db"), []),
+        (live_volume(9), snapshot(7)),
+    ],
+)
+def test_volume_without_a_persistent_volume_is_not_passed_over(
+    row: dict[str, Any], objects: list[Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert plan(*objects, curve=with_live(row), replace=True).result == "failed"
+    messages = capsys.readouterr().err
+    assert "volumeHandle: 1.c.default.9, storage: 1Gi" in messages and "existing-volume.yaml" in messages
+    for choice in ({"sources": ["backup"]}, {"at": at(5)}, {"to": "copy"}):
+        assert plan(*objects, curve=with_live(row), replace=True, **choice).result == "planned"
+
+
+@pytest.mark.parametrize(("handle", "results"), [("/shared/other", ["failed"]), ("/shared/pvc-1", [])])
+def test_shared_volume_without_a_persistent_volume_is_reported_although_it_has_no_backup(
+    handle: str, results: list[str]
+) -> None:
+    curve = answering([backup("a/log", 5)], fs=[{"name": "shared", "status": "ready"}], shared=usage("pvc-1", "a/db"))
+    findings = restore_search.search(kubernetes(volume("pv", 1, handle=handle)), curve, {"block": True}, "", set(Kind))
+    assert [each.result for each in restore.select(findings, restore.Request(""))] == [*results, "planned"]
+
+
+STANDBY = holder_messages.encode(ReplicationHolder("shop", Empty()))
+UNBOUND = PersistentVolumeClaim(ObjectMeta("new", "a", uid="live"))
+
+
+@pytest.mark.parametrize(
+    ("row", "objects"),
+    [
+        (live_volume(9), []),
+        (live_volume(9, "other/db"), []),
+        (live_volume(9, "a/db", holder=STANDBY), []),
+        (live_volume(9, "a/new"), [UNBOUND]),
+        (live_volume(9, path="/staging/task", labels=labels_for("a", "new", "pvc-live")), [UNBOUND]),
+        (live_volume(9, "a/db"), [volume("old", 9, labels={MIGRATION_KEY: key_of("a", "db")})]),
+    ],
+    ids=["of no PVC", "of another namespace", "standby", "being provisioned", "being copied", "migrated"],
+)
+def test_volume_that_has_lost_no_persistent_volume_is_no_obstacle(row: dict[str, Any], objects: list[Any]) -> None:
+    assert plan(*objects, curve=with_live(row)).result == "planned"
+
+
+def test_volume_that_gets_its_persistent_volume_during_the_search_is_no_obstacle() -> None:
+    objects: list[Any] = []
+
+    def curve(*words: str) -> Any:
+        if "--recursive" in words:
+            objects.append(volume("new", 9, "Bound"))
+        return with_live(live_volume(9, "a/db"))(*words)
+
+    assert not restore_search.search(kubernetes_with(objects), curve, {"block": False}, "a", set(Kind)).orphans

@@ -528,7 +528,7 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         found = report.directories.get(tree)
         stored = _space_fields(found.usage if found else SpaceUsage(), used.files)
         writes = {"throttled": bool(found and found.throttled), "refused": bool(found and found.refused)}
-        rows.append({"name": tree, **_usage_fields(used), **stored, **writes})
+        rows.append({"name": tree, "claim": report.claims.get(tree, ""), **_usage_fields(used), **stored, **writes})
     deleted = [
         {
             "name": os.fsdecode(each.name),

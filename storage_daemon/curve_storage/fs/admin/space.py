@@ -14,6 +14,7 @@ from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import QuotaDirectory, SpaceUsage
 from curve_storage.fs.protocol.requests.space import DirectorySpace, GetSpace, SpaceReply
+from curve_storage.telemetry.claims import CLAIM_LABEL
 
 _WORKER_TIMEOUT: Final = 60.0
 """Seconds after a worker's last report at which the file system counts as having none."""
@@ -31,6 +32,7 @@ class SpaceReport:
         directories: The usage of the quota directories that have data, by name.
         deleted: The deleted quota directories that still occupy space in the store, each with that space. They are in
             the trash, or have been *removed*, that is, deleted permanently.
+        claims: The PVC that the labels of each quota directory name, or "", by the directory's name.
         held_bytes: The space that only snapshots need. It is an estimate, which is more accurate when it is made for
             each quota directory and added up, as here, than when it is made from `usage`.
     """
@@ -43,6 +45,7 @@ class SpaceReport:
     worker_active: bool
     directories: dict[str, DirectorySpace]
     deleted: list[tuple[QuotaDirectory, SpaceUsage]] = field(default_factory=list)
+    claims: dict[str, str] = field(default_factory=dict)
     held_bytes: int = 0
 
 
@@ -94,5 +97,6 @@ async def report(cluster: Cluster, name: str) -> SpaceReport:
         worker_active=cluster.clock.wall() - space.reported_wall / 1000 < _WORKER_TIMEOUT,
         directories={names[each.quota_dir]: each for each in space.directories if each.quota_dir in names},
         deleted=[(deleted[each.quota_dir], each.usage) for each in space.directories if each.quota_dir in deleted],
+        claims={names[each.ino]: each.labels.get(CLAIM_LABEL, "") for each in records if each.is_attached},
         held_bytes=sum(each.usage.held_bytes for each in space.directories),
     )

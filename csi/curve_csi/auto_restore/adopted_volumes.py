@@ -1,0 +1,97 @@
+"""Keep a new PVC from getting a backup or an empty volume while an adopted cluster still has its volume.
+
+If Kubernetes has lost its state and Curve's disks were adopted, the volumes are alive but have no PersistentVolumes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from curve_csi.auto_restore.catalog import FOR_EMPTY_VOLUME
+from curve_csi.block.backend import BlockBackend
+from curve_csi.fs import volume_id as fs_id
+from curve_csi.fs.backend import FilesystemBackend
+from curve_kube.client import KubeClient
+from curve_kube.objects.storage import PersistentVolume
+from curve_kube.restore_rules import BIND_ORPHAN, describe_orphan
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.fs.admin import quotas
+from curve_storage.telemetry.claims import CLAIM_LABEL, PERSISTENT_VOLUME_LABEL
+
+_PAGE_SIZE = 500
+
+
+class _Volume(NamedTuple):
+    labels: Mapping[str, str]
+    size: int
+
+
+class AdoptedVolumes:
+    """The volumes of one driver. They are listed only once, because those of the adopted cluster existed before."""
+
+    def __init__(self, kube: KubeClient, cluster: Cluster, driver: str, *, is_shared: bool) -> None:
+        self._kube = kube
+        self._is_shared = is_shared
+        self._blocks = BlockBackend(cluster.mds, driver)
+        self._files = FilesystemBackend(cluster)
+        self._lock = asyncio.Lock()
+        self._handles: dict[str, list[str]] | None = None
+        """The CSI IDs of the volumes of each PVC."""
+
+    async def check_none_left(self, claim: str, new_name: str) -> None:
+        """Raise FailedPrecondition if a PVC has a volume without a PersistentVolume, other than the new one."""
+        async with self._lock:
+            if self._handles is None:
+                handles = defaultdict(list)
+                async for handle, labels in self._list():
+                    handles[labels.get(CLAIM_LABEL, "")].append(handle)
+                self._handles = handles
+        for handle in self._handles.get(claim, ()):
+            # It may have been deleted, or been given to another PVC, since it was listed.
+            volume = await self._read(handle)
+            if volume is None or volume.labels.get(CLAIM_LABEL) != claim:
+                continue
+            name = volume.labels.get(PERSISTENT_VOLUME_LABEL, "")
+            if name == new_name:
+                continue
+            found = await self._kube.get(PersistentVolume, name) if name else None
+            # One that is only reserved counts as missing, because Kubernetes may be about to bind it to this PVC.
+            if found is None or found.spec.claim_ref is None or not found.spec.claim_ref.uid:
+                raise FailedPrecondition(
+                    f"cannot restore the PVC: {describe_orphan(name, handle, volume.size)}",
+                    todo=f"{BIND_ORPHAN}. For a backup, run `kubectl curve restore --replace --from backup` with the "
+                    f"name of the PVC. {FOR_EMPTY_VOLUME}",
+                )
+
+    async def _list(self) -> AsyncIterator[tuple[str, Mapping[str, str]]]:
+        """Yield the CSI ID and the labels of each volume."""
+        if self._is_shared:
+            cluster = await self._files.cluster_id()
+            for filesystem in await self._files.ready_filesystems():
+                async with self._files.access(filesystem) as metadata:
+                    directories = await quotas.list_directories(metadata)
+                for directory in directories:
+                    yield str(fs_id.VolumeId(cluster, filesystem, os.fsdecode(directory.name))), directory.labels
+            return
+        after = ""
+        while True:
+            volumes, after = await self._blocks.list_page(_PAGE_SIZE, after)
+            for volume in volumes:
+                yield str(await self._blocks.id_of(volume)), volume.labels
+            if not after:
+                return
+
+    async def _read(self, handle: str) -> _Volume | None:
+        with suppress(NotFound):
+            if self._is_shared:
+                directory = await self._files.find_directory(fs_id.parse(handle))
+                return _Volume(directory.labels, directory.usage.max_bytes) if directory else None
+            volume = await self._blocks.get(handle)
+            return _Volume(volume.labels, volume.size)
+        return None
