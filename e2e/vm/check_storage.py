@@ -21,7 +21,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -282,16 +282,11 @@ Those from `grow` to `lvm` need `attach` to have run. `visibility` and `files_re
 """
 
 
-def main() -> None:
-    by_name = {step.__name__: step for step in STEPS}
-    steps = [by_name[name] for name in sys.argv[1:] or by_name]
-    print(f"Linux {os.uname().release}", flush=True)
-    os.environ["CURVE_PLAYGROUND"] = str(PLAYGROUND)
-    # Each process takes long to start under emulation.
-    layout.MDS_COUNT = 1
-    curve("playground up --chunkservers 1 --disk-size 4Gi --timeout 400")
+def run_steps(steps: Sequence[Callable[[], None]]) -> None:
+    """Run the steps that the command line names, by default all. Exit with status 1 if any of them failed."""
+    by_name = {step.__name__: step for step in steps}
     failed = False
-    for step in steps:
+    for step in [by_name[name] for name in sys.argv[1:] or by_name]:
         try:
             step()
             print(f"PASSED {step.__name__}", flush=True)
@@ -299,6 +294,15 @@ def main() -> None:
             failed = True
             print(f"{traceback.format_exc()}FAILED {step.__name__}", flush=True)
     sys.exit(failed)
+
+
+def main() -> None:
+    print(f"Linux {os.uname().release}", flush=True)
+    os.environ["CURVE_PLAYGROUND"] = str(PLAYGROUND)
+    # Each process takes long to start under emulation.
+    layout.MDS_COUNT = 1
+    curve("playground up --chunkservers 1 --disk-size 4Gi --timeout 400")
+    run_steps(STEPS)
 
 
 if __name__ == "__main__":

@@ -71,6 +71,11 @@ _FOR_GUESTS = {
     "kmod": "finds the kernel modules that the guest needs",
     "cpio": "packs its initial RAM disk",
 }
+FOR_ARM64_MACHINE = {
+    **_FOR_GUESTS,
+    "qemu-system-arm": "emulates arm64",
+    "debian-archive-keyring": "verifies the guest's packages",
+}
 FOR_VIRTUAL_MACHINE = {
     **_FOR_GUESTS,
     "qemu-system-x86": "runs Debian's kernel",

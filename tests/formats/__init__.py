@@ -9,4 +9,5 @@
   clusters, and those in `messages` and `node_files` hold what a cluster's disks do not contain.
 
 The first two are derived from the code, so a new type needs no work. `product` lists the exceptions.
+`read_all` reads the records and the archives without pytest.
 """

@@ -104,7 +104,7 @@ _CLUSTER_PARTS = {
     "kernel": _e2e("debian_kernel", "user_namespaces"),
 }
 """The end-to-end tests that have a part of their own. The part `kubernetes` has the others."""
-(_EXTERNAL_TEST,) = _e2e("external_storage")
+_EXTERNAL_TEST, _ARM64_TEST = _e2e("external_storage", "arm64")
 # The block driver has twice as many specs, which might not finish in one hour.
 _EXTERNAL_SELECTIONS = {
     "external-block": "block and not others",
@@ -172,8 +172,9 @@ PARTS: dict[str, tuple[Stage, ...]] = {
     **_part("observability", *_integration("observability")),
     **_part("files", *_integration("fs"), *_without(*_FILE_FAULT_TESTS), compiled=True),
     **_part("file-faults", *_FILE_FAULT_TESTS, compiled=True),
-    **_part("kubernetes", "e2e/tests", *_without(_EXTERNAL_TEST, *chain(*_CLUSTER_PARTS.values()))),
+    **_part("kubernetes", "e2e/tests", *_without(_EXTERNAL_TEST, _ARM64_TEST, *chain(*_CLUSTER_PARTS.values()))),
     **{name: (Stage(name, files, retry_timeouts=True),) for name, files in _CLUSTER_PARTS.items()},
+    **_part("arm64", _ARM64_TEST, *TWO_TESTS),
     **{
         name: (Stage(name, (_EXTERNAL_TEST, f"-k{selection}"), retry_timeouts=True),)
         for name, selection in _EXTERNAL_SELECTIONS.items()
