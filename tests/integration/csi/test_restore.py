@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from curve_kube.claim_record import RECORD_ANNOTATION, REPLACED_ANNOTATION
 from curve_kubectl import main, options, restore, restore_steps
@@ -24,6 +26,7 @@ from tests.support.helm_release import ClaimRelease
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 NAMES = ("data", "uploads")
+EXAMPLE = Path(__file__).parents[3] / "examples/existing-volume.yaml"
 
 
 @pytest.fixture(scope="module")
@@ -149,6 +152,38 @@ def test_each_claim_returns_from_its_newest_source_and_stays_with_helm(
     site.kubectl("wait", "pvc", *NAMES, "-n", "shop", "--for=delete")
     assert shop.follow("recover-deleted-data", "Recover a PVC") == {"data": "trash restored"}, shop.messages
     assert site.read("shop/data") == "mistake"
+
+
+def test_volumes_without_persistent_volumes_are_reported_and_can_be_bound(
+    site: LocalInstallation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PATH", str(program("kubectl").parent), prepend=":")
+    monkeypatch.setattr(Kubectl, "in_controller", lambda *_: site.curve)
+    site.kubectl("delete", "namespace", "shop", "--ignore-not-found")
+    shop = Shop(site, tmp_path, capsys)
+    shop.release.install()
+    shop.write("backed up")
+    shop.take_snapshots("older", "curve-fs-backup", "curve-backup")
+    shop.write("latest")
+    lost = shop.list_volumes()
+    names = [each["metadata"]["name"] for each in lost]
+    site.kubectl("patch", "pv", *names, "--patch", '{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}')
+    site.kubectl("delete", "namespace", "shop")
+    site.kubectl("delete", "pv", *names)
+    assert shop.run("restore -n shop") == both("retained failed"), shop.messages
+
+    for name, former in zip(NAMES, lost, strict=True):
+        (values,) = re.findall(
+            rf"shop/{name}: its newest .* volume (\S+), .*Handle: (\S+), storage: (\w+)", shop.messages
+        )
+        volume = yaml.safe_load(EXAMPLE.read_text())
+        spec = volume["spec"]
+        volume["metadata"]["name"], spec["csi"]["volumeHandle"], spec["capacity"]["storage"] = values
+        spec["claimRef"]["name"], spec["csi"]["driver"] = name, former["spec"]["csi"]["driver"]
+        spec |= {key: former["spec"][key] for key in ("storageClassName", "accessModes", "volumeMode")}
+        site.plane.apply(volume)
+    shop.release.install()
+    assert shop.read() == {"latest"}
 
 
 def lose_connection(*_: object, **__: object) -> None:
