@@ -157,7 +157,9 @@ class Filesystem(_message.Message):
     history: _builtins.int
     """Changes with each rescue, after which a version of a file can recur with other contents."""
     rescued_ms: _builtins.int
-    """When a rescue may have taken changes from it. 0 once an administrator has accepted that."""
+    """When a rescue may have taken changes from it. 0 once an administrator has accepted that. For an administrator, Get
+    and List include the rescues of its object stores.
+    """
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]: ...
     @_builtins.property

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from crc32c import crc32c
 from typer.testing import CliRunner
 
 from curve_storage.block.client.volume import BlockVolume
@@ -19,28 +20,34 @@ from curve_storage.cli.commands import filesystem_partitions, filesystem_space
 from curve_storage.cli.main import app
 from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.consensus.api import GroupStatus, Role
 from curve_storage.errors import FailedPrecondition, Fenced, NotFound, PoolFull
-from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas
+from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas, snapshot_list
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.maintenance import trash as file_trash
 from curve_storage.fs.maintenance import undelete
+from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.orphans import OrphanReport
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata.ops import trash as trash_ops
 from curve_storage.fs.objectserver import growth
-from curve_storage.fs.protocol.model import ROOT_INO, Slice
-from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
+from curve_storage.fs.protocol.model import ROOT_INO, Slice, SliceObjects
+from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.referrals import AddReferral
+from curve_storage.fs.protocol.requests.restores import ListAbandonedRestores
 from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.snapshots import CommitSnapshot
+from curve_storage.fs.protocol.requests.trash import SetTrashRetention
+from curve_storage.fs.snapshots import capture, catalog, restore
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.view import trash
 from curve_storage.mds.volumes.purging import SEGMENT_LIMIT_INTERVAL
 from curve_storage.model.holder import NodeHolder
-from curve_storage.objectstore.api import StoreSpace
+from curve_storage.objectstore.api import VOLUME_LABEL, StoreSpace
 from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.copysets import _write_damage_marker
@@ -127,7 +134,8 @@ class Rescuer(Administrator):
 
     async def until_rescued(self) -> None:
         def is_rescued() -> bool:
-            copysets = self.tables.copysets.values()
+            intact = {each.host.member_id for each in self.world.metaservers if each not in self.disks}
+            copysets = [each for each in self.tables.copysets.values() if intact.isdisjoint(each.members)]
             return all(each.epoch > EPOCH_JUMP and not each.rescue for each in copysets)
 
         await self.until("all copysets are rescued", is_rescued)
@@ -211,7 +219,13 @@ STEPS: dict[str, Callable[[Rescuer], object]] = {
 
 
 def run(
-    scenario: Callable[[Any], Awaitable[None]], *, files: bool = False, disks: int = 3, seed: int = 5, replicas: int = 0
+    scenario: Callable[[Any], Awaitable[None]],
+    *,
+    files: bool = False,
+    disks: int = 3,
+    seed: int = 5,
+    replicas: int = 0,
+    intact_metaservers: int = 0,
 ) -> None:
     world = FilesWorld(seed)
     world.storm = False
@@ -220,7 +234,9 @@ def run(
     if seed % 2:
         world.rotate_key()
     world.chunkservers += [(MetaMachine if files else StorageMachine)(world, number + 1) for number in range(disks)]
-    run_to_end(Rescuer(world, scenario, replicas or disks), simulated_files(world) if files else simulated(world))
+    site = Rescuer(world, scenario, replicas or disks)
+    world.chunkservers += [MetaMachine(world, disks + number + 1) for number in range(intact_metaservers)]
+    run_to_end(site, simulated_files(world) if files or intact_metaservers else simulated(world))
 
 
 async def lose_majority_of_volumes(site: Rescuer, *, step: str = "", victim: str = "") -> None:
@@ -944,8 +960,9 @@ def test_lost_disks_do_not_lower_the_size_from_which_the_trash_of_files_is_limit
     run(scenario)
 
 
-def start_worker(site: Rescuer) -> None:
+def start_worker(site: Rescuer, **settings: float) -> None:
     site.world.workers.append(worker := WorkerMachine(site.world, "worker"))
+    worker._config = worker._config.model_copy(update=settings)
     site.start(worker)
 
 
@@ -993,6 +1010,137 @@ def test_objects_of_files_that_a_rescue_has_lost_stay_until_it_is_accepted() -> 
         assert not site.world.counts["orphans deleted"]
         await site.call(site.mds.topology.AcceptRescue, pb.Empty())
         await site.until("the object is deleted", lambda: site.world.counts["orphans deleted"])
+
+    run(scenario, files=True)
+
+
+@slow
+def test_snapshot_whose_commit_a_rescue_has_lost_stays_until_it_is_accepted() -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+        await create_file(await site.mount(1), "file")
+        start_worker(site)
+        async with open_session(cluster, FILESYSTEM) as session, capture.temporary(session, None) as taken:
+            taken.name = "nightly"
+            pages = [each async for each in catalog.read_pages(session.metadata, taken, taken.trees[0])]
+            await site.rescue_after(partial(session.metadata.execute, ROOT_INO, CommitSnapshot(taken)))
+        await asyncio.sleep(20)
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            assert [each.id for each in await snapshot_list.list_all(metadata, unnamed=True)] == [taken.id]
+            assert [each async for each in catalog.read_pages(metadata, taken, taken.trees[0])] == pages
+            await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+            await asyncio.sleep(10)
+            assert not await snapshot_list.list_all(metadata, unnamed=True)
+
+    run(scenario, files=True)
+
+
+@slow
+def test_clone_whose_end_a_rescue_has_lost_stays_until_it_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        finish = restore._finish
+        monkeypatch.setattr(restore, "_finish", lambda *given: site.rescue_after(partial(finish, *given)))
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+        await create_file(await site.mount(1), "file")
+        async with open_session(cluster, FILESYSTEM) as session:
+            await restore.clone(session, None, restore.Target("pvc"))
+        start_worker(site)
+        await asyncio.sleep(20)
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            assert [each.usage.files for each in await quotas.list_records(metadata, ROOT_INO)] == [2]
+            await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+            await asyncio.sleep(10)
+            assert not (await metadata.query(ROOT_INO, ListAbandonedRestores())).inos
+
+    run(scenario, files=True)
+
+
+async def compact_before_rescue_of_store(site: Rescuer) -> set[str]:
+    """Compact a file while the survivor of the store's volume is down, and return the names of its old objects."""
+    cluster = site.connection
+    objects = site.world.store.objects
+    pool = pb.CreatePoolRequest(name="fs_meta", kind=pb.POOL_KIND_META, replicas=3, copysets=1)
+    await retry_until_ready(lambda: site.mds.topology.CreatePool(pool, timeout=10))
+    await site.until("all replicas exist", lambda: not site.tables.unestablished)
+    # The simulated store stands for the contents of this volume.
+    volume = pb.CreateVolumeRequest(path="/store", size=2 * GiB, labels={VOLUME_LABEL: FILESYSTEM})
+    await site.call(site.mds.namespace.CreateVolume, volume)
+    await site.write("/store", "abcd")
+    await lifecycle.create(cluster, FILESYSTEM, store="/store", options={}, retention=lifecycle.MIN_RETENTION)
+    mount = await site.mount(1)
+    file = await create_file(mount, "file")
+    data = b"x" * 64 * KiB
+    checksum = crc32c(data).to_bytes(4, "little")
+    slices = [Slice(number * len(data), len(data), SliceObjects(1, number + 1, checksum)) for number in range(4)]
+    originals = {each.objects.name(file, 0) for each in slices}
+    objects.update(dict.fromkeys(originals, data))
+    inode = (await mount.execute(file, Write(file, slices, 0))).inode
+    before = set(objects)
+
+    async def compact() -> None:
+        async with open_session(cluster, FILESYSTEM) as session:
+            await Compactor(session, TokenBucket(0, 0.0)).compact_tree(inode, 1)
+
+    await site.rescue_after(compact)
+    (replacement,) = objects.keys() - before
+    del objects[replacement]
+    # The search for orphans would notice the missing objects, which ends a simulation.
+    start_worker(site, orphan_interval_seconds=0)
+    await asyncio.sleep(3 * lifecycle.MIN_RETENTION)
+    return originals
+
+
+@slow
+def test_objects_whose_replacements_a_rescue_of_the_store_has_lost_stay_until_it_is_accepted() -> None:
+    async def scenario(site: Rescuer) -> None:
+        originals = await compact_before_rescue_of_store(site)
+        assert originals <= site.world.store.objects.keys()
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await site.until("they are deleted", lambda: originals.isdisjoint(site.world.store.objects))
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_full_store_loses_its_garbage_although_its_rescue_is_not_accepted() -> None:
+    async def scenario(site: Rescuer) -> None:
+        originals = await compact_before_rescue_of_store(site)
+        assert originals <= site.world.store.objects.keys()
+        site.world.store.headroom = 0
+        await site.until("they are deleted", lambda: originals.isdisjoint(site.world.store.objects))
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limit_of_its_quota() -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def recover() -> None:
+            async with open_session(cluster, FILESYSTEM) as session:
+                (item,) = await file_trash.list_items(session.metadata)
+                await undelete.restore(session.metadata, [item], item.path, item.path)
+
+        async def remove_new_file(mount: RemoteMetadataClient, name: bytes) -> None:
+            command = CreateInode(directory, name, stat.S_IFREG | 0o644, 0, 0, 0, 0)
+            file = (await mount.execute(directory, command)).inode.ino
+            await mount.execute(file, Write(file, [Slice(0, 3 * KiB, data=b"x" * 3 * KiB)], 0))
+            await mount.execute(directory, Remove(directory, name, False, 0))
+
+        cluster = site.connection
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+        await quotas.create(cluster, FILESYSTEM, "pvc", max_bytes=4 * KiB)
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            await metadata.execute(ROOT_INO, SetTrashRetention(3600))
+            directory = (await quotas.get(metadata, FILESYSTEM, "pvc")).ino
+        await remove_new_file(await site.mount(1), b"thesis")
+        await site.rescue_after(recover)
+        await remove_new_file(await site.mount(2), b"scratch")
+        start_worker(site)
+        await asyncio.sleep(20)
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            assert [each.path.name for each in await file_trash.list_items(metadata)] == ["thesis", "scratch"]
 
     run(scenario, files=True)
 

@@ -171,7 +171,7 @@ async def _require_accepted_rescue(cluster: Cluster, name: str) -> None:
     """Raise FailedPrecondition if the file system has had a rescue that is not accepted yet."""
     if (await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name=name), timeout=30)).rescued_ms:
         raise FailedPrecondition(
-            "cannot delete orphaned objects: they may be the contents of files that a rescue has lost",
+            "cannot delete garbage and orphaned objects: they may be the only copy of data that a rescue has lost",
             where=f"file system {name}",
             todo="Check the files, run `curve rescue --accept`, and try again",
         )

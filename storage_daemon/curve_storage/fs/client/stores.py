@@ -56,6 +56,10 @@ def marker_content(filesystem: pb.Filesystem, location: str = "") -> bytes:
     return f"{subject} of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
 
 
+async def _allow_deletion() -> None:
+    pass
+
+
 class StoreSet:
     """The object stores of one file system.
 
@@ -71,6 +75,7 @@ class StoreSet:
         direct_writers: Those of `connect_writer`.
         is_in_cluster: Whether all stores from which objects are read are object servers.
         statistics: The successful reads and writes of each store, and the number of failed ones.
+        before_deletion: Must be called before objects are deleted, which it can prevent by raising an exception.
     """
 
     def __init__(
@@ -88,6 +93,7 @@ class StoreSet:
         self.statistics: defaultdict[int, SessionStatistics] = defaultdict(SessionStatistics)
         self.direct_readers: dict[int, DirectReader | None] = {}
         self.direct_writers: dict[int, DirectWriter | None] = {}
+        self.before_deletion: Callable[[], Awaitable[None]] = _allow_deletion
         self._connect_directly = connect_directly
         self._connect_writer = connect_writer
         self._clients: dict[int, ObjectStore] = {}
@@ -221,7 +227,9 @@ class StoreSet:
     async def delete(self, store_id: int, names: list[str]) -> None:
         """Delete objects that were written to `store_id`, and any copies that a running drain has made."""
         current = self.table.resolve(store_id)
-        await (await self._verified_client(current)).delete(names)
+        client = await self._verified_client(current)
+        await self.before_deletion()
+        await client.delete(names)
         if (entry := self.table.entries[current]).phase is not StorePhase.OPEN:
             await self.delete(entry.target, names)
 

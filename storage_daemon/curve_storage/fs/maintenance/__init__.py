@@ -3,6 +3,7 @@
 Every step is a conditional metadata command, so several callers at once, or a crash at any point, do no harm.
 
 - `session`: the connection to a file system that all of this work uses.
+- `deletion_gate`: keeps the worker's session from deleting anything until a rescue is accepted.
 - `view`: reads a partition as of one point in time.
 - `policy`: decides which slices of a chunk to rewrite, and `plans` how, without I/O. `compactor` rewrites them.
 - `garbage`: deletes unlinked files and the objects of removed slices.

@@ -41,6 +41,7 @@ from curve_storage.fs.client.cipher import MessageCipher
 from curve_storage.fs.client.data.object_io import SliceStore, encode_object
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance.deletion_gate import DeletionPausedError
 from curve_storage.fs.maintenance.plans import NumberedSlice, Plan
 from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
@@ -249,7 +250,7 @@ class Compactor:
         # Let the uploads end first, or they could create an object again after its deletion.
         if self._uploads:
             await asyncio.wait(list(self._uploads), timeout=_CLEANUP_TIMEOUT)
-        with suppress(CurveError, TimeoutError):
+        with suppress(CurveError, TimeoutError, DeletionPausedError):
             async with asyncio.timeout(_CLEANUP_TIMEOUT):
                 await self._objects.delete((ino, each) for each in unused)
 

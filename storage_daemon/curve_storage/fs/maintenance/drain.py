@@ -124,6 +124,7 @@ class Drain:
                     where=source.where,
                     todo="Make the address lead to the original store or to an empty one",
                 )
+        await self._stores.before_deletion()
         await source.clear()
 
 

@@ -117,6 +117,7 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
         names = list(orphans)
         if not dry_run:
             for first in range(0, len(names), MAX_PAGE_ITEMS):
+                await session.stores.before_deletion()
                 await session.stores.client(store_id).delete(names[first : first + MAX_PAGE_ITEMS])
         report.names = [*report.names, *names][:MAX_LISTED_NAMES]
         report.objects += len(names)

@@ -24,6 +24,7 @@ from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.admin.space import combine, read_partition
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.maintenance.compactor import Compactor
+from curve_storage.fs.maintenance.deletion_gate import DeletionGate, DeletionPausedError
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
@@ -59,9 +60,11 @@ async def maintain(cluster: Cluster, session: MaintenanceSession, config: Worker
     # The partitions share the compactor, because it numbers the session's objects.
     compactor = Compactor(session, bandwidth)
     readings = PartitionReadings()
+    gate = DeletionGate(cluster, session)
+    gate.install()
     await run_for_each_partition(
         lambda: session.metadata.partition_inos,
-        lambda partition_ino: Maintainer(cluster, session, config, compactor, partition_ino, readings).run(),
+        lambda partition_ino: Maintainer(cluster, session, config, compactor, gate, partition_ino, readings).run(),
     )
 
 
@@ -82,6 +85,7 @@ class Maintainer:
         session: MaintenanceSession,
         config: WorkerConfig,
         compactor: Compactor,
+        gate: DeletionGate,
         partition_ino: int,
         readings: PartitionReadings,
     ) -> None:
@@ -93,7 +97,7 @@ class Maintainer:
         self._name = session.filesystem.name
         self._subject = f"{self._name}, partition {self._number}"
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
-        self._reclaimer = Reclaimer(cluster, session, config, compactor, self._scanner, partition_ino)
+        self._reclaimer = Reclaimer(cluster, session, config, compactor, gate, self._scanner, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._totals = TotalsExchange(session, partition_ino, readings.totals)
         self._referrals = ReferralRepair(session, partition_ino)
@@ -160,6 +164,9 @@ class Maintainer:
     async def _attempt(self, task: str, step: Awaitable[None]) -> None:
         try:
             await step
+        except DeletionPausedError:
+            # This is no failure. The health reports the rescue, and the worker's readiness an outage of the MDS.
+            await asyncio.sleep(_RETRY_SECONDS)
         except (CurveError, OSError) as error:
             metrics.FAILURES.labels(self._name, task).inc()
             _log.warning(

@@ -16,9 +16,9 @@ from typing import Final
 
 from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError
 from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
+from curve_storage.fs.maintenance.deletion_gate import DeletionGate, DeletionPausedError, bypass_if
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.store_space import AMPLE_FREE_BYTES
 from curve_storage.fs.protocol.model import ROOT_INO
@@ -27,14 +27,12 @@ from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
-from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 
 URGENT_INTERVAL: Final = 0.2
 """Seconds between attempts to free space in a quota directory whose writes are about to wait for it."""
 _MIN_ORPHAN_INTERVAL: Final = 3600.0
 """Seconds between collections of orphaned objects while they fail, or while the store is nearly full."""
-_MDS_TIMEOUT: Final = 2.0
 
 _log = logs.get("fs-worker")
 
@@ -42,7 +40,7 @@ _log = logs.get("fs-worker")
 class Reclaimer:
     """Collects the garbage, the expired trash and the orphans of the partition that has the inode `partition_ino`.
 
-    `scanner` knows which quota directories are urgent. The tasks raise CurveError.
+    `scanner` knows which quota directories are urgent. The tasks raise CurveError or DeletionPausedError.
     """
 
     def __init__(
@@ -51,6 +49,7 @@ class Reclaimer:
         session: MaintenanceSession,
         config: WorkerConfig,
         compactor: Compactor,
+        gate: DeletionGate,
         scanner: ChunkScanner,
         partition_ino: int,
     ) -> None:
@@ -59,6 +58,7 @@ class Reclaimer:
         self._name = session.filesystem.name
         self._config = config
         self._compactor = compactor
+        self._gate = gate
         self._scanner = scanner
         self._partition_ino = partition_ino
         self._space = SpaceReply()
@@ -77,13 +77,14 @@ class Reclaimer:
         While a directory is urgent, keep polling instead, so that what its compaction frees is deleted at once.
         """
         while True:
-            deleted = await garbage.collect_batch(
-                self._session,
-                self._partition_ino,
-                early=self._should_collect_early(),
-                waiting=self._awaiting_deletion,
-                is_paced=self._is_deletion_paced,
-            )
+            with bypass_if(self._is_out_of_space()):
+                deleted = await garbage.collect_batch(
+                    self._session,
+                    self._partition_ino,
+                    early=self._should_collect_early(),
+                    waiting=self._awaiting_deletion,
+                    is_paced=self._is_deletion_paced,
+                )
             note_progress()
             if deleted is not None:
                 metrics.DELETED.labels(self._name, "garbage").inc(deleted)
@@ -98,8 +99,14 @@ class Reclaimer:
         That has a price: readers that have cached old slices must retry, and an export of the metadata (a *dump*)
         becomes unusable. It is not paid for a large store that is nearly full but still has gigabytes free.
         """
-        is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
-        return is_short or bool(self._scanner.urgent)
+        return self._is_store_short() or bool(self._scanner.urgent)
+
+    def _is_store_short(self) -> bool:
+        return self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
+
+    def _is_out_of_space(self) -> bool:
+        """Return whether writes stop unless something is deleted. Garbage then bypasses the gate."""
+        return self._is_store_short() or any(each.throttled for each in self._space.directories)
 
     def _is_deletion_paced(self) -> bool:
         """Return whether to slow down deletion, which requires a store that reports ample free space.
@@ -110,26 +117,21 @@ class Reclaimer:
 
     async def expire_trash(self) -> None:
         while self._space.trash_due:
-            history = await self._get_accepted_history()
-            command = ExpireTrash(only_for_space=history is None, history=history or 0)
-            reply = await self._session.metadata.execute(self._partition_ino, command)
+            try:
+                command = ExpireTrash(history=await self._gate.check())
+            except DeletionPausedError:
+                # Writes are throttled only because of garbage, so that is no reason to purge the trash.
+                if not self._is_store_short():
+                    raise
+                command = ExpireTrash(only_for_space=True)
+            with bypass_if(command.only_for_space):
+                reply = await self._session.metadata.execute(self._partition_ino, command)
             if not reply.purged:
                 return
             metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)
             note_progress()
             if reply.early:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
-
-    async def _get_accepted_history(self) -> int | None:
-        """Return the file system's `history`, or None if a rescue is not accepted yet or the MDS cannot tell.
-
-        The rescue may have lost a restore from the trash, or the slices of objects that now look like orphans.
-        """
-        try:
-            found = await self._cluster.mds.filesystems.Get(pb.NameRequest(name=self._name), timeout=_MDS_TIMEOUT)
-        except CurveError:
-            return None
-        return None if found.rescued_ms else found.history
 
     async def collect_orphans(self) -> None:
         """Give up the uploads that will never be committed, and delete all orphans if that is due."""
@@ -147,7 +149,9 @@ class Reclaimer:
         is_due = seconds_since_last >= (short_interval if self._space.nearly_full else interval)
         # A failed collection stays due, so the attempts are limited separately.
         now = self._cluster.clock.monotonic()
-        if is_due and now >= self._next_orphan_attempt and await self._get_accepted_history() is not None:
+        if is_due and now >= self._next_orphan_attempt:
+            # The scan is expensive, and would be in vain while nothing may be deleted.
+            await self._gate.check()
             self._next_orphan_attempt = now + short_interval
             found = await orphans.collect(self._session)
             metrics.DELETED.labels(self._name, "orphans").inc(found.bytes)

@@ -16,6 +16,7 @@ from curve_storage.mds.filesystems.mounts import check_published
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import FilesystemRecord, MountRecord
+from curve_storage.mds.view.store_users import find_store_users
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc
 
@@ -35,8 +36,13 @@ def _mounts_to_proto(term: LeaderTerm, mounts: list[MountRecord]) -> list[pb.Mou
 
 
 def _describe(term: LeaderTerm, record: FilesystemRecord) -> pb.Filesystem:
-    """Return a file system with all its mounts and the nodes that may mount it."""
-    return _to_proto(record, _mounts_to_proto(term, term.filesystems.mounts(record.id)), record.nodes)
+    """Return a file system with all its mounts, the nodes that may mount it, and any rescue of its object stores."""
+    described = _to_proto(record, _mounts_to_proto(term, term.filesystems.mounts(record.id)), record.nodes)
+    tables = term.context.tables
+    for volume in (tables.entries[each] for each in tables.rescued_volumes):
+        if tables.has_usable_data(volume) and record.name in find_store_users(tables.filesystems.values(), volume):
+            described.rescued_ms = max(described.rescued_ms, volume.rescued_ms)
+    return described
 
 
 def _to_proto(record: FilesystemRecord, mounts: list[pb.Mount], nodes: tuple[str, ...] = ()) -> pb.Filesystem:

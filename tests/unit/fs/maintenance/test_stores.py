@@ -18,6 +18,7 @@ from curve_storage.fs.admin import dump_importer, fsck
 from curve_storage.fs.admin.stores import StoreAdmin
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.maintenance import orphans, tiering
+from curve_storage.fs.maintenance.deletion_gate import DeletionPausedError
 from curve_storage.fs.maintenance.drain import Drain
 from curve_storage.fs.metaserver.inventory import describe_partition, iter_partitions
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
@@ -430,3 +431,20 @@ async def test_restore_needs_no_cold_store(site: Site) -> None:
 
 def test_room_includes_growth_and_is_never_less_than_the_free_space() -> None:
     assert [StoreSpace(100, 30, limit).room for limit in (200, 100, 50)] == [130, 30, 30]
+
+
+async def test_drain_and_search_for_orphans_delete_nothing_at_a_closed_gate(site: Site) -> None:
+    async def pause() -> None:
+        raise DeletionPausedError
+
+    await site.append(2)
+    for _ in range(2):
+        await site.upload()
+    await site.worker.do(EvictSession(1))
+    site.mount = site.world.mount(3)
+    site.admin.stores.before_deletion = site.worker.session.stores.before_deletion = pause
+    with pytest.raises(DeletionPausedError):
+        await orphans.collect(site.worker.session)
+    with pytest.raises(DeletionPausedError):
+        await site.drain(0, 1)
+    assert site.counts() == [2, 4]

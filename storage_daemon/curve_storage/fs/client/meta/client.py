@@ -253,6 +253,8 @@ class RemoteMetadataClient(MetadataClient):
 
     on_own_lease: Callable[[int, LeaseConflict], Awaitable[None]] | None = None
     """Resolves a conflict with a lease of this very mount, given an inode of the partition and the conflict."""
+    before_command: Callable[[object], Awaitable[None]] | None = None
+    """Called with each command of `execute`, which it can prevent by raising an exception."""
     watch_invalidations: Callable[[int], None] | None = None
     """Makes the mount poll a partition for invalidations for a while. It is None unless a kernel caches the replies.
 
@@ -323,6 +325,8 @@ class RemoteMetadataClient(MetadataClient):
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
+        if self.before_command is not None:
+            await self.before_command(command)
         header = self._header(ino, command)
         # An administrator's command belongs to no session, even if this client has one. It is idempotent instead.
         if type(command) in _ADMIN_COMMANDS:

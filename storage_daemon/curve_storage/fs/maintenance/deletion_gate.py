@@ -1,0 +1,101 @@
+"""Keep a maintenance session from deleting anything while its file system has a rescue that is not accepted.
+
+A rescue can undo the last changes of a partition or of an object store. What is left then looks abandoned, although it
+may be the only copy: a snapshot without its name, a recovered file that is back in the trash, or the objects that a
+lost compaction has replaced. No task can tell, so all of them pass one gate.
+
+The gate sits in the session's clients, and so comes after a task has read what to delete. The MDS records a rescue
+before the survivor serves any request, so a decision that rests on the survivor's data always finds the gate closed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Final
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol.requests import compaction, delegations, referrals, sessions, space
+from curve_storage.proto import filesystems_pb2 as pb
+
+_HARMLESS_COMMANDS: Final = (
+    # Compaction only moves the old objects to the garbage, and writes would come to a halt without it.
+    compaction.Compact,
+    compaction.ForgetChangedChunks,
+    delegations.RevokeDelegation,
+    # A name is released only if no directory has it. That is also a step in adding a lost referral.
+    referrals.AcceptName,
+    referrals.AddReferral,
+    referrals.RemoveReferral,
+    referrals.RevokeName,
+    sessions.EndSession,
+    # An intact partition still has the sessions, and so the locks, of the mounts that the rescue has ended.
+    sessions.EvictSession,
+    sessions.RenewMaintenance,
+    sessions.RenewSession,
+    space.RecordOrphanScan,
+    space.ReportPartitions,
+    space.ReportStore,
+)
+"""The commands that pass a closed gate. Every other one counts as a deletion."""
+_MDS_TIMEOUT: Final = 2.0
+_REUSE_SECONDS: Final = 1.0
+"""Seconds for which an open gate lets objects be deleted without asking the MDS again. They go a few at a time."""
+
+_is_bypassed: ContextVar[bool] = ContextVar("is_bypassed", default=False)
+
+
+class DeletionPausedError(Exception):
+    """Ends a task's round at a closed gate. It is not a CurveError, so no task takes it for a refusal by the store."""
+
+
+class DeletionGate:
+    """Makes the deletions of a session raise DeletionPausedError until a rescue is accepted."""
+
+    def __init__(self, cluster: Cluster, session: MaintenanceSession) -> None:
+        self._cluster = cluster
+        self._session = session
+        self._open_until = -math.inf
+
+    def install(self) -> None:
+        """Put the gate in front of the session's commands and object deletions."""
+        self._session.metadata.before_command = self._check_command
+        self._session.stores.before_deletion = self._check_object_deletion
+
+    async def check(self) -> int:
+        """Return the file system's `history`. Raises DeletionPausedError after a rescue, or if the MDS cannot tell."""
+        asked_at = self._cluster.clock.monotonic()
+        request = pb.NameRequest(name=self._session.filesystem.name)
+        try:
+            found = await self._cluster.mds.filesystems.Get(request, timeout=_MDS_TIMEOUT)
+        except CurveError as error:
+            raise DeletionPausedError from error
+        if found.rescued_ms:
+            self._open_until = -math.inf
+            raise DeletionPausedError
+        self._open_until = asked_at + _REUSE_SECONDS
+        return found.history
+
+    async def _check_command(self, command: object) -> None:
+        if not (_is_bypassed.get() or isinstance(command, _HARMLESS_COMMANDS)):
+            await self.check()
+
+    async def _check_object_deletion(self) -> None:
+        if not _is_bypassed.get() and self._cluster.clock.monotonic() >= self._open_until:
+            await self.check()
+
+
+@contextmanager
+def bypass_if(condition: bool) -> Iterator[None]:
+    """Let the calling task, and those that it starts, delete despite a closed gate if `condition` is true."""
+    token = _is_bypassed.set(condition)
+    try:
+        yield
+    finally:
+        # The reset fails if an abandoned coroutine is closed from another context, where it does not matter.
+        with suppress(ValueError):
+            _is_bypassed.reset(token)
