@@ -1146,7 +1146,10 @@ def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limit_
 
 
 @slow
-def test_shared_pvc_of_an_intact_partition_is_found_although_the_root_has_missed_its_creation() -> None:
+@pytest.mark.parametrize("is_worker_unknown", [False, True])
+def test_shared_pvc_of_an_intact_partition_is_found_although_the_root_has_missed_its_creation(
+    is_worker_unknown: bool,
+) -> None:
     async def scenario(site: Rescuer) -> None:
         cluster = site.connection
         await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
@@ -1158,6 +1161,10 @@ def test_shared_pvc_of_an_intact_partition_is_found_although_the_root_has_missed
         assert sum(site.ids[each] in other for each in lost) == 1, "the other partition must keep its quorum"
         await asyncio.sleep(1)
         site.stop(survivor)
+        if is_worker_unknown:
+            # The survivor has not seen this worker's session, so the rescue does not end it.
+            start_worker(site)
+            await asyncio.sleep(5)
         await quotas.create(cluster, FILESYSTEM, "pvc", max_bytes=GiB, partition=1)
         async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
             directory = (await quotas.get(metadata, FILESYSTEM, "pvc")).ino
@@ -1169,7 +1176,8 @@ def test_shared_pvc_of_an_intact_partition_is_found_although_the_root_has_missed
         await site.rescue(*lost)
         await site.until("the rescue has begun", site.rescues)
         await site.until("the rescue has finished", lambda: not site.rescues())
-        start_worker(site)
+        if not is_worker_unknown:
+            start_worker(site)
         await asyncio.sleep(20)
         async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
             assert (await quotas.get(metadata, FILESYSTEM, "pvc")).ino == directory

@@ -37,7 +37,9 @@ class Worker:
         self._config = config
         self._bandwidth = TokenBucket(config.bandwidth, cluster.clock.monotonic(), burst=OBJECT_SIZE)
         self._tasks = TaskSet()
-        self._maintainers: dict[int, asyncio.Task[None]] = {}
+        self._maintainers: dict[tuple[int, int], asyncio.Task[None]] = {}
+        """By the file system's ID and `history`. A survivor cannot end a session that it has missed, so a maintainer
+        would otherwise not learn of a rescue."""
         self._rotations: set[str] = set()
         """The file systems whose key rotation is being finished."""
         self._problem: str | None = "the worker has not reached the MDS yet"
@@ -68,14 +70,14 @@ class Worker:
             self._problem = f"cannot list the file systems: {error}"
             raise
         self._problem = None
-        ready = {each.id: each.name for each in listed if each.status == pb.FILESYSTEM_STATUS_READY}
-        for filesystem_id, task in list(self._maintainers.items()):
-            if filesystem_id not in ready or task.done():
-                self._maintainers.pop(filesystem_id).cancel()
-        for filesystem_id, name in ready.items():
-            if filesystem_id not in self._maintainers:
-                self._maintainers[filesystem_id] = self._tasks.spawn(self._maintain(name))
-        rotating = {each.name for each in listed if each.is_rotating_key and each.id in ready}
+        ready = {(each.id, each.history): each for each in listed if each.status == pb.FILESYSTEM_STATUS_READY}
+        for key, task in list(self._maintainers.items()):
+            if key not in ready or task.done():
+                self._maintainers.pop(key).cancel()
+        for key, filesystem in ready.items():
+            if key not in self._maintainers:
+                self._maintainers[key] = self._tasks.spawn(self._maintain(filesystem.name))
+        rotating = {each.name for each in ready.values() if each.is_rotating_key}
         for name in sorted(rotating - self._rotations):
             self._rotations.add(name)
             self._tasks.spawn(self._finish_rotation(name))
