@@ -17,10 +17,11 @@ import ctypes
 import errno
 import fcntl
 import hashlib
+import mmap
 import os
 import signal
 import stat
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,7 +29,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
-from curve_storage.errors import Corruption
+from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.units import MiB
 
 _PAGE = 4096
@@ -122,17 +123,75 @@ def list_files(root: Path, *, is_live: bool) -> Iterator[tuple[str, Version, int
             yield path, Version.from_status(status), min(status.st_size, status.st_blocks * 512)
 
 
-def _has_no_writer(descriptor: int) -> bool:
-    """Return whether the kernel confirms that no process has a file open or mapped for writing.
+@contextmanager
+def _open_original(path: Path, flags: int = 0) -> Iterator[int]:
+    # The application may have replaced the file with a link, or with a pipe, which would block.
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | flags)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
-    Only then does it grant a read lease. That is given up at once, because it holds up a writer that opens the file.
+
+def _try_lease(descriptor: int) -> None:
+    """Take a read lease on a file, and give it up at once, because it holds up a writer that opens the file.
+
+    Raises BlockingIOError if a process has the file open or mapped for writing, and another OSError if that is unknown.
+    """
+    # Such a writer sends a signal. SIGURG is ignored, whereas the default would end this process.
+    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+
+
+def _has_no_writer(descriptor: int) -> bool:
+    """Return whether the kernel confirms that no process has a file open or mapped for writing."""
+    try:
+        _try_lease(descriptor)
+    except OSError:
+        return False
+    return True
+
+
+def has_known_writer(path: Path) -> bool:
+    """Return whether the kernel confirms that a process has a file open or mapped for writing."""
+    try:
+        with _open_original(path) as descriptor:
+            _try_lease(descriptor)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def check_storage(root: Path, paths: Iterable[str]) -> None:
+    """Raise FailedPrecondition unless a local file system still reaches its device. `paths` are its regular files.
+
+    One that has lost its device goes on listing its files from the cache. The application may have written through a
+    new mount since, and all files would seem unchanged.
     """
     try:
-        # Such a writer sends a signal. SIGURG is ignored, whereas the default would end this process.
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except OSError:
+        # This fails if the kernel has given up the file system.
+        with _open_original(root, os.O_DIRECTORY) as descriptor:
+            os.fsync(descriptor)
+        # The kernel may not have noticed yet.
+        any(_read_from_device(root / path) for path in paths)
+    except OSError as error:
+        raise FailedPrecondition(
+            f"cannot read the old volume, which may have been disconnected during the copy: {error}",
+            todo="Check its storage system. If this recurs, cancel the migration, and start it with --offline",
+        ) from error
+
+
+def _read_from_device(path: Path) -> bool:
+    """Read one page of a file past the cache. Return False if it has no data or does not allow that."""
+    try:
+        with _open_original(path, os.O_DIRECT) as descriptor, mmap.mmap(-1, _PAGE) as aligned:
+            # Btrfs falls back to the cache if the buffer has no page yet.
+            aligned[0] = 1
+            os.preadv(descriptor, [aligned], os.lseek(descriptor, 0, os.SEEK_DATA) // _PAGE * _PAGE)
+    except OSError as error:
+        if error.errno not in (errno.ENXIO, errno.EINVAL):
+            raise
         return False
     return True
 
@@ -208,26 +267,21 @@ class Contents:
     def _update_file(
         self, path: str, version: Version, copy: _Copy, report: Callable[[], None], *, is_live: bool
     ) -> None:
-        # The application may have replaced the file with a link, or with a pipe, which would block.
-        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-        with (
-            os.fdopen(os.open(self._source / path, flags), "rb", 0) as original,
-            (self._target / path).open("r+b", 0) as file,
-        ):
-            status = os.fstat(original.fileno())
+        with _open_original(self._source / path) as original, (self._target / path).open("r+b", 0) as file:
+            status = os.fstat(original)
             if not stat.S_ISREG(status.st_mode):
                 raise OSError(errno.ESTALE, "the file has been replaced during the copy", path)
             copy.is_certain = not is_live or (
-                self._is_local and Version.from_status(status) == version and _has_no_writer(original.fileno())
+                self._is_local and Version.from_status(status) == version and _has_no_writer(original)
             )
             if not (is_live or self._is_local):
                 # The cache may have pages from a live pass that another node has overwritten since.
-                os.posix_fadvise(original.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                os.posix_fadvise(original, 0, 0, os.POSIX_FADV_DONTNEED)
             if os.fstat(file.fileno()).st_size != version.size:
                 file.truncate(version.size)
                 # A shorter file loses data, and gets zeros there if it grows again.
                 copy.digests = {block: each for block, each in copy.digests.items() if block < version.size // MiB}
-            self._update_blocks(path, original.fileno(), file.fileno(), version.size, copy.digests, report)
+            self._update_blocks(path, original, file.fileno(), version.size, copy.digests, report)
             os.utime(file.fileno(), ns=(status.st_atime_ns, version.mtime))
 
     def _update_blocks(

@@ -27,7 +27,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from curve_kubectl.migrate.contents import Contents, Interrupted, Version, flush, list_files, walk
+from curve_kubectl.migrate.contents import (
+    Contents,
+    Interrupted,
+    Version,
+    check_storage,
+    flush,
+    has_known_writer,
+    list_files,
+    walk,
+)
 from curve_kubectl.migrate.state import READY_REPORT, TOO_SMALL_REPORT
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace
 from curve_storage.units import MiB, format_quantity, format_size
@@ -139,6 +148,7 @@ class TreeCopy:
         self._progress = _Progress()
         self._is_local = _file_system_of(source) in _LOCAL_FILE_SYSTEMS
         self._contents = Contents(source, target, is_local=self._is_local)
+        self._has_made_live_pass = False
         # The bytes without holes of each distinct file in the latest listing.
         self._allocated: dict[Version, int] = {}
 
@@ -162,6 +172,7 @@ class TreeCopy:
 
     def make_live_pass(self, has_stopped: Callable[[], bool], settle_seconds: float) -> None:
         """Copy and verify what the source holds while it changes. Raises Interrupted once `has_stopped` is true."""
+        self._has_made_live_pass = True
         # rsync must leave existing files alone, or `Contents` would no longer know what they hold.
         self._copy(self._list(is_live=True), "--ignore-existing", is_live=True)
         files = self._list(is_live=True)
@@ -177,7 +188,12 @@ class TreeCopy:
         """
         self._progress.prefix = ""
         self._progress.announce("copying what the new volume lacks")
+        if self._is_local:
+            self._await_writers()
         files = self._list(is_live=False)
+        if self._is_local and self._has_made_live_pass:
+            # A small file may be stored in its inode, and is then always read from the cache.
+            check_storage(self._source, sorted(files, key=lambda path: -self._allocated[files[path]]))
         if require_files and not files:
             raise FailedPrecondition(
                 "the hostPath volume has no files on this node, so its data is probably on another one",
@@ -201,6 +217,14 @@ class TreeCopy:
             f"copied and verified {len(distinct)} file(s) with {format_size(sum(each.size for each in distinct))}. "
             f"The last pass has read {format_size(self._contents.bytes_read - read_before)}"
         )
+
+    def _await_writers(self) -> None:
+        """Wait until no file is open for writing. A pod that is deleted without a grace period runs on for a while."""
+        for number, (path, status) in enumerate(walk(self._source, is_live=True)):
+            while stat.S_ISREG(status.st_mode) and has_known_writer(self._source / path):
+                self._progress.report(f"waiting until no process on the node has {path!r} open for writing")
+                time.sleep(0.1)
+            self._progress.report(f"looking for open files: {number} so far")
 
     def _summarize(self, files: Mapping[str, Version]) -> Mapping[str, object]:
         """Return what shows a change of the files. Some FUSE file systems make up their inode numbers and ctimes."""

@@ -5,20 +5,23 @@ e2e/tests/test_migration.py runs the copier with the rsync of the image.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import random
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from curve_kubectl.migrate import contents, copier
 from curve_kubectl.migrate.contents import Contents, Interrupted, list_files
-from curve_storage.errors import Corruption, NoSpace
+from curve_storage.errors import Corruption, FailedPrecondition, NoSpace
 from curve_storage.units import MiB
 from tests.integration.fs.cluster import until
 
@@ -210,6 +213,53 @@ def test_last_pass_fails_if_the_source_still_changes(trees: Trees, monkeypatch: 
     monkeypatch.setattr(copier, "verify_metadata", lambda *_: trees.table.write_bytes(b"late"))
     with pytest.raises(Corruption, match="changed during the last pass"):
         copier.copy_tree(trees.source, trees.target)
+
+
+@pytest.fixture
+def followed(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> copier.TreeCopy:
+    """Return the copy of a local file system after a live pass. No file is missing, so it needs no rsync."""
+    if copier._file_system_of(trees.source) not in copier._LOCAL_FILE_SYSTEMS:
+        pytest.skip("needs a temporary directory on ext4, XFS or Btrfs")
+    monkeypatch.setattr(copier, "_run_rsync", lambda *_, **__: ())
+    monkeypatch.setattr(copier.TreeCopy, "_sync_target", lambda *_, **__: None)
+    copy = copier.TreeCopy(trees.source, trees.target)
+    copy.make_live_pass(lambda: False, 0)
+    trees.await_next_time()
+    return copy
+
+
+def test_last_pass_waits_for_a_process_that_has_outlived_its_pod(
+    trees: Trees, followed: copier.TreeCopy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def end_process(*_: object) -> None:
+        if not file.closed:
+            file.write(b"written at the exit")
+            file.close()
+
+    with trees.table.open("r+b") as file:
+        monkeypatch.setattr(copier, "time", SimpleNamespace(sleep=end_process, monotonic=time.monotonic))
+        followed.make_last_pass()
+        end_process()
+    trees.assert_equal()
+
+
+@pytest.mark.parametrize("call", ["fsync", "preadv"])
+def test_last_pass_fails_if_the_source_only_answers_from_its_cache(
+    followed: copier.TreeCopy, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(os, call, fail)
+    with pytest.raises(FailedPrecondition, match="disconnected"):
+        followed.make_last_pass()
+
+
+def test_files_without_data_do_not_make_the_source_seem_disconnected(tmp_path: Path) -> None:
+    for name, size in (("empty", 0), ("hole", MiB)):
+        with (tmp_path / name).open("wb") as file:
+            file.truncate(size)
+    contents.check_storage(tmp_path, ["empty", "hole"])
 
 
 def test_directory_without_files_is_refused_if_it_may_be_on_the_wrong_node(tmp_path: Path) -> None:
