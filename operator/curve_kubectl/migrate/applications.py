@@ -114,6 +114,9 @@ def owns(workload: Workload, pod: Pod) -> bool:
         return False
     if isinstance(workload, StatefulSet):
         return owner.uid == workload.uid
+    # A ReplicaSet leaves behind the pods that have ended, such as evicted ones.
+    if pod.has_ended:
+        return False
     return (owner.kind, owner.name) == ("ReplicaSet", f"{workload.name}-{pod.metadata.labels.get('pod-template-hash')}")
 
 
@@ -199,8 +202,9 @@ def _when_scaled(policy: str) -> Manifest:
 
 
 def plan_stop(workload: Workload) -> Manifest | None:
-    """Return the patch that scales a workload to zero and keeps its PVCs, or None if it has no replicas."""
-    if workload.spec.replicas == 0:
+    """Return the patch that scales a workload to zero and keeps its PVCs, or None if nothing is left to change."""
+    # A deployment tool that leaves the replicas to an autoscaler restores only the policy, while pods may be left.
+    if workload.spec.replicas == 0 and not (is_stopped(workload) and _deletes_claims(workload)):
         return None
     stop = _read_stop(workload) if is_stopped(workload) else Stop(workload.spec.replicas, _deletes_claims(workload))
     return {

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, TypeVar
 
 from curve_kube.objects.meta import Manifest
@@ -44,6 +44,19 @@ def _run_all(function: Callable[[T], object], items: Iterable[T], threads: int) 
     return errors
 
 
+@contextmanager
+def _scaling(workload: Workload) -> Iterator[None]:
+    """Add to an error that a workload may be stopped. A request that has failed may still have taken effect."""
+    try:
+        yield
+    except CurveError as error:
+        raise type(error)(
+            f"cannot scale it, so the application may be stopped: {error.what}",
+            where=f"{workload.namespace}/{describe(workload)}",
+            todo=HOW_TO_CONTINUE,
+        ) from error
+
+
 class Coordinator:
     """Runs the migrations of one command.
 
@@ -68,6 +81,7 @@ class Coordinator:
     def run(self, applications: Sequence[Application]) -> list[CurveError]:
         """Migrate the applications, and return the errors. The failure of one does not affect the others."""
         errors: list[CurveError] = []
+        # The work has a thread of its own, so that Ctrl-C reaches this one at once, which then ends the others.
         with ThreadPoolExecutor(1) as pool:
             try:
                 errors += pool.submit(
@@ -96,7 +110,8 @@ class Coordinator:
         if pending and (errors := self._finish(application, pending)):
             return errors
         for workload in application.workloads:
-            self._restart(workload)
+            with _scaling(workload):
+                self._restart(workload)
         return _run_all(
             lambda each: each.run(self._timeout), [each for each in pending if not each.is_done], self._parallel
         )
@@ -127,7 +142,8 @@ class Coordinator:
                         self._stop(workload)
 
         for workload in workloads:
-            self._stop(workload)
+            with _scaling(workload):
+                self._stop(workload)
         guardian = threading.Thread(target=guard)
         guardian.start()
         try:

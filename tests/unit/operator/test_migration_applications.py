@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,16 +15,19 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import CSIStorageCapacity, PersistentVolume, PersistentVolumeClaim
 from curve_kube.objects.workloads import Deployment, StatefulSet, Workload
 from curve_kubectl.migrate.applications import (
+    Application,
     NamespaceObjects,
     describe,
+    owns,
     parse_subject,
     plan_restart,
     plan_stop,
     select,
 )
+from curve_kubectl.migrate.coordinator import Coordinator
 from curve_kubectl.migrate.placement import LocalClass, place
 from curve_kubectl.migrate.state import Migration
-from curve_storage.errors import FailedPrecondition, NotFound, ResourceExhausted
+from curve_storage.errors import FailedPrecondition, NotFound, ResourceExhausted, Unavailable
 from tests.unit.operator.test_migration_plan import merge
 
 WEB = ["data-web-0", "data-web-1", "log-web-0", "log-web-1"]
@@ -78,12 +83,26 @@ def test_claim_that_an_interrupted_command_has_deleted_is_found_by_its_record() 
 def test_stop_keeps_the_claims_and_the_restart_restores_what_the_workload_had_at_first() -> None:
     original = {"replicas": 3, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}
     manifest: dict[str, Any] = {}
-    for meddling in (original, {"replicas": 1}):
+    for meddling in (original, {"replicas": 1}, original | {"replicas": 0}):
         merge(manifest, {"spec": meddling})
-        merge(manifest, plan_stop(from_manifest(StatefulSet, manifest)))
+        merge(manifest, plan_stop(from_manifest(StatefulSet, manifest)) or {})
         assert manifest["spec"] == {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}}
     merge(manifest, plan_restart(from_manifest(StatefulSet, manifest)))
     assert manifest["spec"] == original and plan_restart(from_manifest(StatefulSet, manifest)) is None
+
+
+@pytest.mark.parametrize("phase", ["Pending", "Running", "Failed", "Succeeded"])
+def test_deployment_is_not_expected_to_delete_a_pod_that_has_ended(phase: str) -> None:
+    owner = {"kind": "ReplicaSet", "name": "app-1", "controller": True}
+    metadata = {"labels": {"pod-template-hash": "1"}, "ownerReferences": [owner]}
+    pod = from_manifest(Pod, {"metadata": metadata, "status": {"phase": phase}})
+    assert owns(deployment("app"), pod) == (phase in ("Pending", "Running"))
+
+
+def test_failure_to_start_a_workload_again_says_that_it_may_be_stopped() -> None:
+    user = Mock(get=Mock(side_effect=Unavailable("the API server does not answer")))
+    (error,) = Coordinator(user, {}, {}, parallel=1, timeout=0).run([Application((), (web(),))])
+    assert re.search("statefulset/web.*may be stopped.*does not answer.*Repeat the command", str(error))
 
 
 def local_class(**free: str) -> LocalClass:
