@@ -180,7 +180,7 @@ def test_documented_python_module_arguments_parse(command: Command, monkeypatch:
     if command.words[2] == "e2e.smoke":
         check_main("e2e.smoke.cli", list(command.words[3:]), monkeypatch)
         return
-    if command.words[2].startswith(("bench.", "tests.")):
+    if command.words[2].startswith(("bench.", "tests.", "e2e.migration")):
         check_main(command.words[2], list(command.words[3:]), monkeypatch)
         return
     assert command.words[2] == "e2e.testcluster", "say here how to check another module"

@@ -70,6 +70,7 @@ NOTHING_TO_LOSE = {
     "curve_storage/system/syscalls.py": "only wraps system calls",
     "curve_storage/snapshotclone/export/output_file.py": "a copy of a backup for the user, which Curve never reads",
     "curve_kubectl/probe.py": "temporary files for measurements",
+    "curve_kubectl/migrate/contents.py": "the files of a user, which it reads back and compares with their originals",
     "curve_operator/disk_setup/survey.py": "a termination message; if it is damaged, the survey is repeated",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
     "curve_storage/startup/tls_mode.py": "a setting; if it is damaged, connections are encrypted",
