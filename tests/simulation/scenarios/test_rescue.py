@@ -22,8 +22,8 @@ from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.consensus.api import GroupStatus, Role
-from curve_storage.errors import FailedPrecondition, Fenced, NotFound, PoolFull
-from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas, snapshot_list
+from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound, PoolFull
+from curve_storage.fs.admin import eviction, fsck, lifecycle, partitions, quotas, snapshot_list, stores
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
@@ -35,13 +35,14 @@ from curve_storage.fs.maintenance.orphans import OrphanReport
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata.ops import trash as trash_ops
 from curve_storage.fs.objectserver import growth
-from curve_storage.fs.protocol.model import ROOT_INO, Slice, SliceObjects
+from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import ListAbandonedRestores
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.snapshots import CommitSnapshot
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
+from curve_storage.fs.protocol.store_table import StorePhase
 from curve_storage.fs.snapshots import capture, catalog, restore
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.view import trash
@@ -57,6 +58,7 @@ from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_t
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.store import Store
 from tests.simulation.fs.workers import WorkerMachine
 from tests.simulation.fs.world import FILESYSTEM, FilesWorld, MetaMachine
 from tests.simulation.runtime.disk import Disk
@@ -1057,8 +1059,8 @@ def test_clone_whose_end_a_rescue_has_lost_stays_until_it_is_accepted(monkeypatc
     run(scenario, files=True)
 
 
-async def compact_before_rescue_of_store(site: Rescuer) -> set[str]:
-    """Compact a file while the survivor of the store's volume is down, and return the names of its old objects."""
+async def create_file_with_objects(site: Rescuer) -> tuple[Inode, set[str]]:
+    """Create a file system with a store on a volume, and a file in it. Return the file and the names of its objects."""
     cluster = site.connection
     objects = site.world.store.objects
     pool = pb.CreatePoolRequest(name="fs_meta", kind=pb.POOL_KIND_META, replicas=3, copysets=1)
@@ -1076,7 +1078,14 @@ async def compact_before_rescue_of_store(site: Rescuer) -> set[str]:
     slices = [Slice(number * len(data), len(data), SliceObjects(1, number + 1, checksum)) for number in range(4)]
     originals = {each.objects.name(file, 0) for each in slices}
     objects.update(dict.fromkeys(originals, data))
-    inode = (await mount.execute(file, Write(file, slices, 0))).inode
+    return (await mount.execute(file, Write(file, slices, 0))).inode, originals
+
+
+async def compact_before_rescue_of_store(site: Rescuer) -> set[str]:
+    """Compact a file while the survivor of the store's volume is down, and return the names of its old objects."""
+    cluster = site.connection
+    objects = site.world.store.objects
+    inode, originals = await create_file_with_objects(site)
     before = set(objects)
 
     async def compact() -> None:
@@ -1110,6 +1119,54 @@ def test_full_store_loses_its_garbage_although_its_rescue_is_not_accepted() -> N
         assert originals <= site.world.store.objects.keys()
         site.world.store.headroom = 0
         await site.until("they are deleted", lambda: originals.isdisjoint(site.world.store.objects))
+
+    run(scenario, intact_metaservers=3)
+
+
+class VerifyingStore(Store):
+    """A store that lists its `corrupt` objects but cannot read them, like an object server that has lost their data."""
+
+    def __init__(self, world: FilesWorld) -> None:
+        super().__init__(world)
+        self.corrupt: set[str] = set()
+
+    async def put(self, name: str, data: bytes) -> None:
+        await super().put(name, data)
+        self.corrupt.discard(name)
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        if name in self.corrupt:
+            raise Corruption("an object is corrupt", where=name)
+        return await super().get(name, offset, length)
+
+
+@slow
+@pytest.mark.parametrize("phase", [StorePhase.DRAINING, StorePhase.MOVED])
+def test_drain_replaces_the_copies_that_a_rescue_of_its_target_has_lost(phase: StorePhase) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        source = site.world.store
+        target = VerifyingStore(site.world)
+        site.world.open_store = lambda location: target if location == "/target" else source
+        _, originals = await create_file_with_objects(site)
+        await eviction.release(cluster, FILESYSTEM, 1)
+        await stores.add(cluster, FILESYSTEM, "/target", {})
+
+        async def copy() -> None:
+            async with stores.administer(cluster, FILESYSTEM) as admin:
+                await admin.start_drain(0)
+                target.objects.update({name: source.objects[name] for name in originals})
+                await admin.commit((await admin.load()).with_phase(0, phase))
+
+        await site.rescue_after(copy)
+        # The survivor has missed the index entry of one copy, and the data of another.
+        del target.objects[min(originals)]
+        target.corrupt.add(max(originals))
+        # A worker that never sees the rescue unaccepted must notice it too.
+        await site.accept("/store")
+        start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
+        await site.until("the originals are deleted", lambda: not source.objects)
+        assert originals - (target.objects.keys() - target.corrupt) == set(), "the only intact objects were deleted"
 
     run(scenario, intact_metaservers=3)
 

@@ -8,6 +8,9 @@
 The metadata of files is neither read nor changed. The only state is the store table, and a change of it is refused if
 another has come first, so a crash, a second worker or a cancelled drain does no harm.
 
+A rescue of the target's volume can lose copies, or only their data, which no listing shows. After a rescue,
+`Drain.repair_copies` must therefore run before the next step.
+
 The *store table* lists the object stores of a file system, each with its phase. Step 2 changes the phase from DRAINING
 to MOVED, after which reads of the store's ID go to the target. Step 3 changes it to REMOVED. A *session* is a mount or
 a maintenance process, and it *acknowledges* a version of the table by reporting that it uses no older one. Each store
@@ -53,7 +56,7 @@ class Drain:
         self._stores = admin.stores
         self._table = table
         self._source = store_id
-        self._target = table.entries[store_id].target
+        self._target = table.resolve(table.entries[store_id].target)
         self._bandwidth = bandwidth
         self._on_copied = on_copied
 
@@ -77,6 +80,30 @@ class Drain:
             await self._admin.commit(self._table.with_phase(self._source, StorePhase.REMOVED))
         return True
 
+    async def repair_copies(self) -> None:
+        """Read every copy, and replace those that are missing or corrupt with their originals. Raises as `advance`."""
+        source = self._stores.client(self._source)
+        if self._table.entries[self._source].phase is StorePhase.MOVED and not await self._has_source_marker():
+            # With its marker back, a store that has been emptied can be told from one that is down.
+            await source.prepare()
+            await source.put(MARKER_NAME, self._stores.marker(self._source))
+        await self._check_stores()
+        async for page in list_pages(source):
+            remaining = iter([(name, size) for name, size in page if OBJECT_NAME.fullmatch(name)])
+            await gather_or_cancel(self._repair(remaining) for _ in range(_MAX_CONCURRENT_COPIES))
+
+    async def _repair(self, objects: Iterator[tuple[str, int]]) -> None:
+        target = self._stores.client(self._target)
+        for name, size in objects:
+            await self._wait_for_turn(size)
+            # An object server verifies the checksum of an object that is read completely.
+            with suppress(NotFound, Corruption):
+                if len(await target.get(name, 0, size)) == size:
+                    continue
+            # A corrupt original repairs nothing, and must not hold up a drain that can no longer be cancelled.
+            with suppress(Corruption):
+                await self._copy(iter([(name, size)]))
+
     async def _check_stores(self) -> None:
         await self._stores.check(self._source)
         await self._stores.check(self._target)
@@ -95,10 +122,7 @@ class Drain:
         source = self._stores.client(self._source)
         target = self._stores.client(self._target)
         for name, size in objects:
-            note_progress()
-            await asyncio.sleep(self._bandwidth.take(size, self._admin.metadata.clock.monotonic()))
-            if self._stores.table.version != self._table.version:
-                raise Aborted("the stores were changed during a drain", where=source.where)
+            await self._wait_for_turn(size)
             try:
                 data = await source.get(name, 0, size)
             except NotFound:
@@ -112,10 +136,23 @@ class Drain:
             await target.put(name, data)
             self._on_copied(size)
 
+    async def _wait_for_turn(self, size: int) -> None:
+        """Wait until `size` bytes may be transferred. Raises Aborted if the list of stores has changed."""
+        note_progress()
+        await asyncio.sleep(self._bandwidth.take(size, self._admin.metadata.clock.monotonic()))
+        if self._stores.table.version != self._table.version:
+            raise Aborted("the stores were changed during a drain", where=self._stores.client(self._source).where)
+
     async def _delete_originals(self) -> None:
+        await self._stores.check(self._target)
+        await self._has_source_marker()
+        await self._stores.before_deletion()
+        await self._stores.client(self._source).clear()
+
+    async def _has_source_marker(self) -> bool:
+        """Return whether the source's marker can be read. Raises FailedPrecondition if it is that of another store."""
         source = self._stores.client(self._source)
         marker = self._stores.marker(self._source)
-        await self._stores.check(self._table.resolve(self._source))
         # An interrupted attempt may have deleted the marker, which an object server reports as an outage.
         with suppress(NotFound, Unavailable):
             if await source.get(MARKER_NAME, 0, len(marker)) != marker:
@@ -124,8 +161,8 @@ class Drain:
                     where=source.where,
                     todo="Make the address lead to the original store or to an empty one",
                 )
-        await self._stores.before_deletion()
-        await source.clear()
+            return True
+        return False
 
 
 async def _find_missing(source: ObjectStore, target: ObjectStore) -> AsyncIterator[list[tuple[str, int]]]:

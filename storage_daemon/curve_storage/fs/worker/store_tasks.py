@@ -44,6 +44,8 @@ class StoreTasks:
         self._compactor = compactor
         self._published_version = 0
         self._turn = 0
+        self._repaired: set[tuple[int, int]] = set()
+        """The source and target of each drain whose copies are repaired. A rescue makes the worker start afresh."""
         self._last_scan = -math.inf
 
     async def drain(self) -> None:
@@ -67,7 +69,13 @@ class StoreTasks:
                 self._turn += 1
                 store_id = pending[self._turn % len(pending)]
                 copied = metrics.MOVED.labels(self._name, "drain")
-                if await Drain(admin, table, store_id, self._compactor.bandwidth, copied.inc).advance():
+                drain = Drain(admin, table, store_id, self._compactor.bandwidth, copied.inc)
+                route = (store_id, table.entries[store_id].target)
+                # `history` is 0 until disks are lost, and also shows a rescue that has been accepted.
+                if self._session.filesystem.history and route not in self._repaired:
+                    await drain.repair_copies()
+                    self._repaired.add(route)
+                if await drain.advance():
                     phase = admin.stores.table.entries[store_id].phase
                     _log.info(
                         "the drain of an object store has reached its next phase",

@@ -19,6 +19,7 @@ from curve_storage.mds.state.records import FilesystemRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology.orders import RescuedPartition
+from curve_storage.mds.view.store_users import find_store_users
 
 
 class FilesystemRescue:
@@ -29,15 +30,21 @@ class FilesystemRescue:
         self._registry = registry
 
     async def fence(self, copysets: Set[CopysetKey]) -> None:
-        """Remove the mounts of the file systems in these copysets, and mark the file systems as rescued."""
+        """Remove the mounts of the file systems in these copysets, and mark the file systems as rescued.
+
+        Those with an object store in a volume that has been fenced only get a new `history`.
+        """
         context = self._context
         pools = {pool for pool, _ in copysets}
         async with self._registry.lock:
+            store_users = self._find_users_of_fenced_stores()
             for record in list(context.tables.filesystems.values()):
                 # After a restore of the metadata, the record may lack a partition in these copysets. The restore
                 # therefore marks all file systems of the pool, and those are fenced too.
                 is_marked = record.rescued_ms and any(pool in pools for pool, _ in record.partitions)
                 if not is_marked and copysets.isdisjoint(record.partitions):
+                    if record.name in store_users:
+                        await context.state.commit(replace(record, history=context.rng.getrandbits(63)))
                     continue
                 mounts = self._registry.mounts(record.id)
                 # The IDs are stored first, because the order to the survivor needs them even after a crash.
@@ -46,6 +53,11 @@ class FilesystemRescue:
                 async for batch in batches(mounts, MAX_CHANGES):
                     await context.state.commit(delete=batch)
                 context.on_event("filesystem_fenced", {"filesystem": record.name, "mounts": len(mounts)})
+
+    def _find_users_of_fenced_stores(self) -> set[str]:
+        tables = self._context.tables
+        fenced = (entry for each in tables.rescued_volumes if (entry := tables.entries[each]).needs_repair)
+        return {name for volume in fenced for name in find_store_users(tables.filesystems.values(), volume)}
 
     def _list_mounts(self, record: FilesystemRecord) -> tuple[int, ...]:
         """Return the IDs of a file system's mounts, after those that a rescue has ended most recently."""

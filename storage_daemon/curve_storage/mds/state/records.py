@@ -647,7 +647,8 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
         ended_mounts: The mounts that its last rescue has ended.
         rescued_ms: As in `EntryRecord`.
-        history: A random number from its last rescue or a later restore, which makes nodes discard their disk caches.
+        history: A random number from the last rescue of it or its object stores, or from a later restore. It makes
+            nodes discard their disk caches, and the worker check the copies that a drain has made.
     """
 
     id: int

@@ -227,6 +227,31 @@ async def test_copies_of_an_interrupted_drain_are_no_orphans_and_are_completed(s
     await site.verify()
 
 
+@pytest.mark.parametrize("is_emptied", [False, True])
+async def test_repair_of_copies_waits_for_a_source_that_is_down_but_not_for_an_emptied_one(
+    site: Site, is_emptied: bool
+) -> None:
+    async def fail(*_: Any) -> None:
+        raise Unavailable("the store is down")
+
+    await site.append(4)
+    await site.admin.start_drain(0)
+    await site.renew()
+    assert await site.advance(0)
+    drain = Drain(site.admin, await site.admin.load(), 0, TokenBucket(0, 0.0))
+    source = site.admin.stores.client(0)
+    if is_emptied:
+        await source.clear()
+    else:
+        (site.paths[1] / next(site.paths[0].glob("*/*")).relative_to(site.paths[0])).unlink()
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(Unavailable):
+            patch.setattr(source, "_run", fail)
+            await drain.repair_copies()
+    await drain.repair_copies()
+    await site.drain(0, 1)
+    await site.verify()
+
+
 async def test_cancelled_drain_cannot_be_finished_by_a_delayed_worker(site: Site) -> None:
     await site.admin.start_drain(0)
     delayed = Drain(site.admin, await site.admin.load(), 0, TokenBucket(0, 0.0))
