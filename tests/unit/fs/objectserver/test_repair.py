@@ -103,6 +103,18 @@ async def test_damaged_objects_are_reported_and_a_lost_mark_is_written_again() -
     assert await content((await opened(blocks))[1]) == {MARKER_NAME: b"mark", "intact": b"i"}
 
 
+@pytest.mark.parametrize("size", [2 * B, 2 * B - 1])
+async def test_a_rebuild_keeps_a_readable_object_that_has_lost_only_its_footer(size: int) -> None:
+    """The survivor of a rescue can have an object's data and index entry, but lack the footer that came between."""
+    blocks, _, directory = await made()
+    expected = {"without footer": b"a" * size, "next": b"b"}
+    for name, data in expected.items():
+        await directory.put(name, data)
+    assert blocks.content.pop(SMALL.data(0) + 2).endswith(footer.MAGIC)
+    assert await content((await opened(blocks := blocks.successor()))[1]) == expected
+    assert await rebuilt(blocks.successor()) == expected
+
+
 async def test_an_interrupted_rebuild_never_leaves_a_partial_index() -> None:
     blocks, _, directory = await made(2 * STRIPE)
     expected = dict.fromkeys(await fill(directory, "n" * 300, data := b"d" * 9 * B), data)

@@ -42,7 +42,8 @@ class Report:
     Attributes:
         objects: The number of intact objects.
         index_problems: Reasons to rebuild the index.
-        damaged: Objects, as FILESYSTEM-ID/NAME, whose data or footer are corrupt. A rebuild leaves them out.
+        damaged: Objects, as FILESYSTEM-ID/NAME, whose data or footer are corrupt. A rebuild leaves them out, unless
+            the data is intact and the index can still be read.
         unreadable_blocks: Corrupt blocks that a rebuild found. Each may have held the footer of a lost object.
         allocation_unit: The store's allocation unit in bytes, as a check has found it.
         free_map_seconds: The time that a check took to read the whole index, rebuild the free map and compare it.
@@ -73,16 +74,8 @@ async def check(
     key = superblock.key
     started = now()
     try:
-        store = await VolumeObjectStore.open(blocks, where, layout)
-        try:
-            entries, problems = await store.read_index()
-        finally:
-            await store.close()
-    except (Corruption, FailedPrecondition, Unavailable) as error:
-        # The store reports a damaged index as Unavailable too, with Corruption or an SQLite error as the cause.
-        if isinstance(error, Unavailable) and not isinstance(error.__cause__, (Corruption, apsw.Error)):
-            # The volume did not answer, which says nothing about the state of the index.
-            raise
+        entries, problems = await _read_index(blocks, where, layout)
+    except Corruption as error:
         return Report(index_problems=[error.what])
     report = Report(
         len(entries), problems, allocation_unit=superblock.layout.unit * BLOCK_SIZE, free_map_seconds=now() - started
@@ -157,7 +150,17 @@ async def rebuild(
     device = Device(blocks, where)
     report = Report()
     superblock = await _find_superblock(device, layout)
-    found = await _select(device, await _scan(device, superblock, report, progress), report)
+    scanned = await _scan(device, superblock, report, progress)
+    entries: list[tuple[int, str, IndexEntry]] = []
+    with suppress(Corruption):
+        entries, _ = await _read_index(blocks, where, layout)
+    # A rescue can lose the footer of an object, but neither its data nor its entry in the index.
+    footerless = {(each.namespace, each.name): each for each in await _find_footerless(device, entries, scanned)}
+    found = await _select(device, [*scanned, *footerless.values()], report)
+    # The footers go first, because an interrupted rebuild leaves no index.
+    for each in found:
+        if (each.namespace, each.name) in footerless:
+            await _write_footer(device, superblock.key, each)
     store = await VolumeObjectStore.rebuild(device, superblock, found, epoch)
     try:
         unmarked = {each.namespace for each in found} - {each.namespace for each in found if each.name == MARKER_NAME}
@@ -167,6 +170,45 @@ async def rebuild(
         await store.close()
     report.objects = len(found)
     return report
+
+
+async def _read_index(
+    blocks: BlockIO, where: str, layout: Layout
+) -> tuple[list[tuple[int, str, IndexEntry]], list[str]]:
+    """Return the result of `VolumeObjectStore.read_index`. Raises Corruption if the index is too damaged for that."""
+    try:
+        store = await VolumeObjectStore.open(blocks, where, layout)
+        try:
+            return await store.read_index()
+        finally:
+            await store.close()
+    except (FailedPrecondition, Unavailable) as error:
+        # The store reports a damaged index as Unavailable too, with Corruption or an SQLite error as the cause.
+        if isinstance(error, Unavailable) and not isinstance(error.__cause__, (Corruption, apsw.Error)):
+            # The volume did not answer, which says nothing about the state of the index.
+            raise
+        raise Corruption(error.what, where=where, todo=REBUILD_HINT) from error
+
+
+async def _find_footerless(
+    device: Device, entries: list[tuple[int, str, IndexEntry]], scanned: list[Footer]
+) -> list[Footer]:
+    """Return a footer for each intact object that only the index knows. Any other object takes precedence over it."""
+    known = {(each.namespace, each.name) for each in scanned}
+    return [
+        Footer(namespace, name, (0, 0), entry)
+        for namespace, name, entry in entries
+        if (namespace, name) not in known and await _is_intact(device, entry)
+    ]
+
+
+async def _write_footer(device: Device, key: bytes, found: Footer) -> None:
+    """Write the footer of an intact object, together with the end of its data if they share a block."""
+    full_blocks, rest = divmod(found.entry.size, BLOCK_SIZE)
+    addresses = [at for start, count in found.entry.extents for at in range(start, start + count)][full_blocks:]
+    tail = footer.append(key, (await device.read(addresses[0], 1))[:rest] if rest else b"", found)
+    for number, at in enumerate(addresses):
+        await device.write(at, tail[number * BLOCK_SIZE : (number + 1) * BLOCK_SIZE])
 
 
 async def _find_superblock(device: Device, layout: Layout) -> Superblock:
