@@ -39,6 +39,7 @@ from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import ListAbandonedRestores
+from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.snapshots import CommitSnapshot
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
@@ -1167,6 +1168,44 @@ def test_drain_replaces_the_copies_that_a_rescue_of_its_target_has_lost(phase: S
         start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
         await site.until("the originals are deleted", lambda: not source.objects)
         assert originals - (target.objects.keys() - target.corrupt) == set(), "the only intact objects were deleted"
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+@pytest.mark.parametrize("pause", [2.3, 7.6])
+def test_worker_that_was_cut_off_during_a_rescue_deletes_no_originals_before_the_repair(pause: float) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        source = site.world.store
+        target = Store(site.world)
+        site.world.open_store = lambda location: target if location == "/target" else source
+        _, originals = await create_file_with_objects(site)
+        await site.mount(2)
+        async with lifecycle.admin_access(cluster, FILESYSTEM, session=2) as (_, metadata):
+            await metadata.execute(ROOT_INO, RenewMaintenance())
+        await stores.add(cluster, FILESYSTEM, "/target", {})
+        start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
+
+        async def copy() -> None:
+            async with stores.administer(cluster, FILESYSTEM) as admin:
+                await admin.start_drain(0)
+                target.objects.update({name: source.objects[name] for name in originals})
+                await admin.commit((await admin.load()).with_phase(0, StorePhase.MOVED))
+            # The drain now waits for the mount's session, which acknowledges nothing.
+            await asyncio.sleep(5)
+            site.cut(site.world.workers, site.world.mds)
+
+        await site.rescue_after(copy)
+        del target.objects[min(originals)]
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        for mount in (1, 2):
+            await eviction.release(cluster, FILESYSTEM, mount)
+        await asyncio.sleep(pause)
+        assert originals <= source.objects.keys()
+        site.cut([], [])
+        await site.until("the originals are deleted", lambda: not source.objects)
+        assert originals <= target.objects.keys(), "the only intact objects were deleted"
 
     run(scenario, intact_metaservers=3)
 

@@ -74,7 +74,8 @@ class DeletionGate:
             found = await self._cluster.mds.filesystems.Get(request, timeout=_MDS_TIMEOUT)
         except CurveError as error:
             raise DeletionPausedError from error
-        if found.rescued_ms:
+        # A session from before an accepted rescue may act on what that has lost. The worker is about to replace it.
+        if found.rescued_ms or found.history != self._session.filesystem.history:
             self._open_until = -math.inf
             raise DeletionPausedError
         self._open_until = asked_at + _REUSE_SECONDS
