@@ -1211,6 +1211,34 @@ def test_worker_that_was_cut_off_during_a_rescue_deletes_no_originals_before_the
 
 
 @slow
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_drain_can_end_although_the_survivor_has_missed_its_start(is_cancelled: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        target = Store(site.world)
+        site.world.open_store = lambda location: target if location == "/target" else site.world.store
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+
+        async def start_drain() -> None:
+            await stores.add(cluster, FILESYSTEM, "/target", {})
+            async with stores.administer(cluster, FILESYSTEM) as admin:
+                await admin.start_drain(0)
+
+        await site.rescue_after(start_drain)
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        if is_cancelled:
+            async with stores.administer(cluster, FILESYSTEM) as admin:
+                await admin.cancel_drain(0)
+        else:
+            start_worker(site, orphan_interval_seconds=0)
+            await asyncio.sleep(30)
+        async with stores.administer(cluster, FILESYSTEM) as admin:
+            assert (await admin.load()).entries[0].phase is (StorePhase.OPEN if is_cancelled else StorePhase.REMOVED)
+
+    run(scenario, files=True)
+
+
+@slow
 def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limit_of_its_quota() -> None:
     async def scenario(site: Rescuer) -> None:
         async def recover() -> None:

@@ -80,8 +80,18 @@ class StoreAdmin:
     send_to_mds: Callable[[pb.StoreTableRequest], Awaitable[object]]
 
     async def load(self) -> StoreTable:
-        """Read the file system's current list of object stores from partition 0, which has the authoritative copy."""
-        self.stores.update((await self.metadata.query(ROOT_INO, GetStores())).stores)
+        """Read the file system's current list of object stores from partition 0, which has the authoritative copy.
+
+        If a rescue has left the partition behind the MDS, it is brought up to date, or it would refuse every change.
+        """
+        known = self.stores.table
+        stored = (await self.metadata.query(ROOT_INO, GetStores())).stores
+        # The partition accepts only its next version. ESTALE means that another process has taken the step.
+        for version in range(stored.version + 1, known.version + 1):
+            await self.metadata.execute(
+                ROOT_INO, SetStores(StoreTable(version, known.entries)), expected=(errno.ESTALE,)
+            )
+        self.stores.update(stored)
         return self.stores.table
 
     async def commit(self, table: StoreTable) -> None:

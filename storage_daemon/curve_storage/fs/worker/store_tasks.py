@@ -62,6 +62,8 @@ class StoreTasks:
             # Use the session's store clients instead of the new connection's. Only they are kept up to date during a
             # long drain, with new credentials and with a table in which the drain was cancelled.
             admin = replace(connected, stores=self._session.stores)
+            if self._session.filesystem.history:
+                await admin.load()  # This gives partition 0 the changes that a rescue has lost.
             await admin.publish(table)
             self._published_version = table.version
             if pending:
