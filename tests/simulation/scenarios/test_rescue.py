@@ -23,7 +23,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.consensus.api import GroupStatus, Role
 from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound, PoolFull
-from curve_storage.fs.admin import eviction, fsck, lifecycle, partitions, quotas, snapshot_list, stores
+from curve_storage.fs.admin import eviction, fsck, lifecycle, marker_repair, partitions, quotas, snapshot_list, stores
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
@@ -1236,6 +1236,35 @@ def test_drain_can_end_although_the_survivor_has_missed_its_start(is_cancelled: 
             assert (await admin.load()).entries[0].phase is (StorePhase.OPEN if is_cancelled else StorePhase.REMOVED)
 
     run(scenario, files=True)
+
+
+@slow
+@pytest.mark.xfail(raises=FailedPrecondition, strict=True, reason="no command restores the marker of an empty target")
+def test_drain_finishes_although_a_rescue_has_lost_all_of_its_target() -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        source = site.world.store
+        target = Store(site.world)
+        site.world.open_store = lambda location: target if location == "/target" else source
+        _, originals = await create_file_with_objects(site)
+        await eviction.release(cluster, FILESYSTEM, 1)
+
+        async def move() -> None:
+            await stores.add(cluster, FILESYSTEM, "/target", {})
+            async with stores.administer(cluster, FILESYSTEM) as admin:
+                await admin.start_drain(0)
+                await admin.commit((await admin.load()).with_phase(0, StorePhase.MOVED))
+
+        await site.rescue_after(move)
+        target.objects.clear()
+        await site.accept("/store")
+        Disk(site.process)  # The repair needs a temporary directory.
+        await marker_repair.repair_marker(cluster, FILESYSTEM)
+        start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
+        await site.until("the originals are deleted", lambda: not source.objects)
+        assert originals <= target.objects.keys()
+
+    run(scenario, intact_metaservers=3)
 
 
 @slow
