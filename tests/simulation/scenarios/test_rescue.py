@@ -1239,7 +1239,6 @@ def test_drain_can_end_although_the_survivor_has_missed_its_start(is_cancelled: 
 
 
 @slow
-@pytest.mark.xfail(raises=FailedPrecondition, strict=True, reason="no command restores the marker of an empty target")
 def test_drain_finishes_although_a_rescue_has_lost_all_of_its_target() -> None:
     async def scenario(site: Rescuer) -> None:
         cluster = site.connection
