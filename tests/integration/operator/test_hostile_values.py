@@ -110,6 +110,7 @@ case "$*" in
   *"backup list"*) exec /bin/cat {answers}/backups ;;
   *"volume list --deleted"*) exec /bin/cat {answers}/trash ;;
   *"rescue --dry-run"*) exec /bin/cat {answers}/rescue ;;
+  *"volume list --recursive"*) echo [] ;;
   *"volume recover"*) echo null ;;
   *"curve status --output"*) exec /bin/cat {answers}/status ;;
   *"fs list"*) exec /bin/cat {answers}/filesystems ;;
