@@ -320,11 +320,11 @@ def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_t
     template = {"metadata": {"labels": {"a": "b"}}, "spec": spec}
     fields = {"selector": {"matchLabels": {"a": "b"}}, "template": template}
     manifest = item("StatefulSet", f"{tenant.name}/web", "apps/v1", spec=fields)
-    apply(2, "Delete")
-    uid = tenant.kubectl.objects("statefulset/web")[0]["metadata"]["uid"]
-    owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": uid, "controller": True}
-    pod = item("Pod", f"{tenant.name}/web-0", metadata={"ownerReferences": [owner]}, spec=spec | {"nodeName": "n1"})
+    # The pod comes first, because the StatefulSet's controller would create one without a node. It adopts this one.
+    pod = item("Pod", f"{tenant.name}/web-0", metadata={"labels": {"a": "b"}}, spec=spec | {"nodeName": "n1"})
     tenant.plane.apply(item("ServiceAccount", f"{tenant.name}/default"), pod)
+    apply(2, "Delete")
+    wait_until(lambda: tenant.kubectl.objects("pod/web-0")[0]["metadata"].get("ownerReferences"), 60)
 
     command = ("migrate", "statefulset/web", "--to-class=curve")
     assert "remains stopped" in tenant.plugin.error(*command, "--timeout=1", status=4)
