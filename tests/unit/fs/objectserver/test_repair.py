@@ -115,6 +115,23 @@ async def test_a_rebuild_keeps_a_readable_object_that_has_lost_only_its_footer(s
     assert await rebuilt(blocks.successor()) == expected
 
 
+async def test_a_rebuild_keeps_a_readable_object_whose_footer_block_still_holds_a_deleted_one() -> None:
+    """A copyset that has missed a footer has also missed the deletion that had freed its block."""
+    blocks, _, directory = await made()
+    at = SMALL.data(0) + 2
+    await directory.put("first", bytes(B))
+    await directory.put("deleted", b"d")
+    stale = blocks.content[at]
+    await directory.delete(["first", "deleted"])
+    await directory.put("live", data := b"a" * 2 * B)
+    assert stale.startswith(b"d") and blocks.content[at].endswith(footer.MAGIC)
+    blocks.content[at] = stale
+    blocks = blocks.successor()
+    assert await content((await opened(blocks))[1]) == {"live": data}
+    # The same blocks result if the index has missed the deletion of "live", so both objects must stay.
+    assert await rebuilt(blocks.successor()) == {"live": data, "deleted": b"d"}
+
+
 async def test_an_interrupted_rebuild_never_leaves_a_partial_index() -> None:
     blocks, _, directory = await made(2 * STRIPE)
     expected = dict.fromkeys(await fill(directory, "n" * 300, data := b"d" * 9 * B), data)

@@ -19,7 +19,7 @@ import apsw
 from crc32c import crc32c
 
 from curve_storage.aio.tasks import gather_all
-from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
+from curve_storage.errors import Corruption, FailedPrecondition, NoSpace, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
 from curve_storage.fs.objectserver.volume_backend.extents import Extent, end_of, slice_extents
@@ -157,18 +157,28 @@ async def rebuild(
     # A rescue can lose the footer of an object, but neither its data nor its entry in the index.
     footerless = {(each.namespace, each.name): each for each in await _find_footerless(device, entries, scanned)}
     found = await _select(device, [*scanned, *footerless.values()], report)
+    displaced = await _read_displaced(device, entries, found)
     # The footers go first, because an interrupted rebuild leaves no index.
     for each in found:
         if (each.namespace, each.name) in footerless:
             await _write_footer(device, superblock.key, each)
     store = await VolumeObjectStore.rebuild(device, superblock, found, epoch)
     try:
+        report.objects = len(found)
+        damaged = set(report.damaged)
+        for (namespace, name), data in displaced.items():
+            damaged.add(f"{namespace}/{name}")
+            with suppress(NoSpace):
+                await store.store_for(namespace).prepare()
+                await store.store_for(namespace).put(name, data)
+                damaged.remove(f"{namespace}/{name}")
+                report.objects += 1
+        report.damaged = sorted(damaged)
         unmarked = {each.namespace for each in found} - {each.namespace for each in found if each.name == MARKER_NAME}
         for namespace in sorted(unmarked.intersection(marks)):
             await store.store_for(namespace).put(MARKER_NAME, marks[namespace])
     finally:
         await store.close()
-    report.objects = len(found)
     return report
 
 
@@ -200,6 +210,21 @@ async def _find_footerless(
         for namespace, name, entry in entries
         if (namespace, name) not in known and await _is_intact(device, entry)
     ]
+
+
+async def _read_displaced(
+    device: Device, entries: list[tuple[int, str, IndexEntry]], found: list[Footer]
+) -> dict[tuple[int, str], bytes]:
+    """Return the data of the intact objects of the old index that are not among `found`, to be written elsewhere.
+
+    After a rescue, the block of an object's footer can hold another object. Either one may be the deleted one.
+    """
+    chosen = {(each.namespace, each.name) for each in found}
+    return {
+        (namespace, name): await _read_data(device, entry)
+        for namespace, name, entry in entries
+        if (namespace, name) not in chosen and await _is_intact(device, entry)
+    }
 
 
 async def _write_footer(device: Device, key: bytes, found: Footer) -> None:
@@ -289,9 +314,13 @@ async def _read_footer(device: Device, key: bytes, at: int, block: bytes) -> Foo
     return footer.decode(b"".join([*earlier, block]))
 
 
+async def _read_data(device: Device, entry: IndexEntry) -> bytes:
+    parts = [await device.read(*extent) for extent in slice_extents(entry.extents, 0, -(-entry.size // BLOCK_SIZE))]
+    return b"".join(parts)[: entry.size]
+
+
 async def _is_intact(device: Device, entry: IndexEntry) -> bool:
     try:
-        parts = [await device.read(*extent) for extent in slice_extents(entry.extents, 0, -(-entry.size // BLOCK_SIZE))]
+        return crc32c(await _read_data(device, entry)) == entry.checksum
     except Corruption:
         return False
-    return crc32c(memoryview(b"".join(parts))[: entry.size]) == entry.checksum
