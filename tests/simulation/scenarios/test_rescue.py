@@ -1267,6 +1267,38 @@ def test_drain_finishes_although_a_rescue_has_lost_all_of_its_target() -> None:
 
 
 @slow
+@pytest.mark.parametrize("repair", ["source rebuilt", "marker repaired"])
+def test_drain_deletes_no_original_whose_copy_is_missing_after_a_late_repair(repair: str) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        source = site.world.store
+        target = Store(site.world)
+        site.world.open_store = lambda location: target if location == "/target" else source
+        _, originals = await create_file_with_objects(site)
+        await eviction.release(cluster, FILESYSTEM, 1)
+        await stores.add(cluster, FILESYSTEM, "/target", {})
+        async with stores.administer(cluster, FILESYSTEM) as admin:
+            await admin.start_drain(0)
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        unlisted = {min(originals): source.objects.pop(min(originals))} if repair == "source rebuilt" else {}
+        start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
+        await asyncio.sleep(20)
+        async with stores.administer(cluster, FILESYSTEM) as admin:
+            assert (await admin.load()).entries[0].phase is StorePhase.MOVED
+        if repair == "source rebuilt":
+            source.objects.update(unlisted)
+        else:
+            target.objects.clear()
+            Disk(site.process)  # The repair needs a temporary directory.
+            await marker_repair.repair_marker(cluster, FILESYSTEM)
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await site.until("the originals are deleted", lambda: not source.objects)
+        assert originals <= target.objects.keys(), "the only intact objects were deleted"
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
 def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limit_of_its_quota() -> None:
     async def scenario(site: Rescuer) -> None:
         async def recover() -> None:

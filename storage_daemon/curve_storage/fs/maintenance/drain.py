@@ -9,7 +9,8 @@ The metadata of files is neither read nor changed. The only state is the store t
 another has come first, so a crash, a second worker or a cancelled drain does no harm.
 
 A rescue of the target's volume can lose copies, or only their data, which no listing shows. After a rescue,
-`Drain.repair_copies` must therefore run before the next step.
+`Drain.repair_copies` must therefore run before the next step. Step 3 repeats it, because the administrator can repair
+either store in between.
 
 The *store table* lists the object stores of a file system, each with its phase. Step 2 changes the phase from DRAINING
 to MOVED, after which reads of the store's ID go to the target. Step 3 changes it to REMOVED. A *session* is a mount or
@@ -146,6 +147,11 @@ class Drain:
     async def _delete_originals(self) -> None:
         await self._stores.check(self._target)
         await self._has_source_marker()
+        # `history` is 0 until disks are lost. A rebuild of the source can bring objects back, and a repaired marker can
+        # make an empty target look intact. Reading the copies is of no use until the rescue is accepted.
+        if self._stores.filesystem.history:
+            await self._stores.before_deletion()
+            await self.repair_copies()
         await self._stores.before_deletion()
         await self._stores.client(self._source).clear()
 
