@@ -1,4 +1,4 @@
-"""Choose the node of each new local volume, which decides for good where its pod can run. This performs no I/O.
+"""Choose the node of each new local volume, which permanently restricts its pod to that node. This performs no I/O.
 
 A *replica* is one pod of a StatefulSet, or all pods of a Deployment, which share their PVCs. The local volumes of one
 replica must be on one node. Those of two replicas must not, or one disk would hold two copies of a database.

@@ -92,7 +92,7 @@ class DeletionGate:
 
 @contextmanager
 def bypass_if(condition: bool) -> Iterator[None]:
-    """Let the calling task, and those that it starts, delete despite a closed gate if `condition` is true."""
+    """Allow the calling task and its subtasks to delete before a rescue is accepted, if `condition` is true."""
     token = _is_bypassed.set(condition)
     try:
         yield
