@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
+from curve_storage.errors import Corruption, FailedPrecondition, NoSpace, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer, repair
 from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
@@ -37,6 +37,19 @@ async def rebuilt(blocks: MemoryBlocks) -> dict[str, bytes]:
     store, directory = await opened(blocks)
     await audit(store)
     return await content(directory)
+
+
+async def rebuild_with_crashes(blocks: MemoryBlocks) -> list[MemoryBlocks]:
+    """Rebuild a store, and return what a crash before each write would have left."""
+    crashes = list[MemoryBlocks]()
+
+    async def crash(kind: str, offset: int, length: int) -> None:
+        if kind == "write":
+            crashes.append(blocks.after_crash(random.Random(len(crashes))))
+
+    blocks.before = crash
+    await repair.rebuild(blocks, "/volume", SMALL, epoch=1, marks={})
+    return crashes
 
 
 @pytest.mark.parametrize("lost", ["index", "first stripe's metadata"])
@@ -129,23 +142,28 @@ async def test_a_rebuild_keeps_a_readable_object_whose_footer_block_still_holds_
     blocks = blocks.successor()
     assert await content((await opened(blocks))[1]) == {"live": data}
     # The same blocks result if the index has missed the deletion of "live", so both objects must stay.
-    assert await rebuilt(blocks.successor()) == {"live": data, "deleted": b"d"}
+    expected = {"live": data, "deleted": b"d"}
+    for interrupted in await rebuild_with_crashes(blocks.successor()):
+        assert await rebuilt(interrupted) == expected
+
+
+async def test_a_rebuild_without_room_for_an_object_that_has_lost_its_footer_keeps_the_old_index() -> None:
+    blocks, _, directory = await made()
+    expected = dict.fromkeys(await fill(directory, "n", data := b"d" * 2 * B), data)
+    assert blocks.content.pop(SMALL.data(0) + 2).endswith(footer.MAGIC)
+    with pytest.raises(NoSpace, match="volume extend"):
+        await repair.rebuild(blocks := blocks.successor(), "/volume", SMALL, epoch=1, marks={})
+    assert await content((await opened(blocks.successor()))[1]) == expected
+    blocks = blocks.successor()
+    blocks.size += STRIPE
+    assert await rebuilt(blocks) == expected
 
 
 async def test_an_interrupted_rebuild_never_leaves_a_partial_index() -> None:
     blocks, _, directory = await made(2 * STRIPE)
     expected = dict.fromkeys(await fill(directory, "n" * 300, data := b"d" * 9 * B), data)
-    blocks = blocks.successor()
-    crashes = list[MemoryBlocks]()
-
-    async def crash(kind: str, offset: int, length: int) -> None:
-        if kind == "write":
-            crashes.append(blocks.after_crash(random.Random(len(crashes))))
-
-    blocks.before = crash
-    await repair.rebuild(blocks, "/volume", SMALL, epoch=1, marks={})
     refused = 0
-    for copy in crashes:
+    for copy in await rebuild_with_crashes(blocks.successor()):
         try:
             assert await content((await opened(copy))[1]) == expected
         except Corruption:

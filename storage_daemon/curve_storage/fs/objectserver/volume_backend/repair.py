@@ -22,7 +22,7 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, FailedPrecondition, NoSpace, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
-from curve_storage.fs.objectserver.volume_backend.extents import Extent, end_of, slice_extents
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, end_of, merge, slice_extents, subtract
 from curve_storage.fs.objectserver.volume_backend.footer import Footer
 from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout, Superblock
@@ -146,34 +146,22 @@ async def rebuild(
 
     Raises:
         FailedPrecondition: No copy of the superblock is left.
+        NoSpace: The volume must be extended first. No object is lost.
     """
     device = Device(blocks, where)
     report = Report()
     superblock = await _find_superblock(device, layout)
-    scanned = await _scan(device, superblock, report, progress)
+    found = await _select(device, await _scan(device, superblock, report, progress), report)
     entries: list[tuple[int, str, IndexEntry]] = []
     with suppress(Corruption):
         entries, _ = await _read_index(blocks, where, layout)
-    # A rescue can lose the footer of an object, but neither its data nor its entry in the index.
-    footerless = {(each.namespace, each.name): each for each in await _find_footerless(device, entries, scanned)}
-    found = await _select(device, [*scanned, *footerless.values()], report)
-    displaced = await _read_displaced(device, entries, found)
-    # The footers go first, because an interrupted rebuild leaves no index.
-    for each in found:
-        if (each.namespace, each.name) in footerless:
-            await _write_footer(device, superblock.key, each)
+    # The copies go first, because an interrupted rebuild leaves no index, and the next one finds only footers.
+    copies = await _copy_unselected(device, superblock, epoch, entries, found)
+    found += copies
+    report.objects = len(found)
+    report.damaged = sorted(set(report.damaged).difference(f"{each.namespace}/{each.name}" for each in copies))
     store = await VolumeObjectStore.rebuild(device, superblock, found, epoch)
     try:
-        report.objects = len(found)
-        damaged = set(report.damaged)
-        for (namespace, name), data in displaced.items():
-            damaged.add(f"{namespace}/{name}")
-            with suppress(NoSpace):
-                await store.store_for(namespace).prepare()
-                await store.store_for(namespace).put(name, data)
-                damaged.remove(f"{namespace}/{name}")
-                report.objects += 1
-        report.damaged = sorted(damaged)
         unmarked = {each.namespace for each in found} - {each.namespace for each in found if each.name == MARKER_NAME}
         for namespace in sorted(unmarked.intersection(marks)):
             await store.store_for(namespace).put(MARKER_NAME, marks[namespace])
@@ -200,40 +188,44 @@ async def _read_index(
         raise Corruption(error.what, where=where, todo=REBUILD_HINT) from error
 
 
-async def _find_footerless(
-    device: Device, entries: list[tuple[int, str, IndexEntry]], scanned: list[Footer]
+async def _copy_unselected(
+    device: Device, superblock: Superblock, epoch: int, entries: list[tuple[int, str, IndexEntry]], found: list[Footer]
 ) -> list[Footer]:
-    """Return a footer for each intact object that only the index knows. Any other object takes precedence over it."""
-    known = {(each.namespace, each.name) for each in scanned}
-    return [
-        Footer(namespace, name, (0, 0), entry)
-        for namespace, name, entry in entries
-        if (namespace, name) not in known and await _is_intact(device, entry)
-    ]
+    """Copy each intact object of the old index that is not among `found` to unused blocks, and return the new footers.
 
-
-async def _read_displaced(
-    device: Device, entries: list[tuple[int, str, IndexEntry]], found: list[Footer]
-) -> dict[tuple[int, str], bytes]:
-    """Return the data of the intact objects of the old index that are not among `found`, to be written elsewhere.
-
-    After a rescue, the block of an object's footer can hold another object. Either one may be the deleted one.
+    A rescue can lose the footer of an object, but neither its data nor its entry in the index. The footer's block can
+    even hold another object, and either one may be the deleted one. The old index remains valid. Raises NoSpace.
     """
-    chosen = {(each.namespace, each.name) for each in found}
-    return {
-        (namespace, name): await _read_data(device, entry)
-        for namespace, name, entry in entries
-        if (namespace, name) not in chosen and await _is_intact(device, entry)
-    }
+    unit = superblock.layout.unit
+    selected = {(each.namespace, each.name) for each in found}
+    used = [extent for each in found for extent in each.entry.extents]
+    used += [extent for _, _, entry in entries for extent in entry.extents]
+    gaps = list(subtract(superblock.layout.data_regions(device.size), merge(used)))
+    copies: list[Footer] = []
+    for namespace, name, entry in entries:
+        if (namespace, name) in selected or not await _is_intact(device, entry):
+            continue
+        count = -(-footer.blocks_needed(entry.size, name, extent_count=1) // unit) * unit
+        start = _take_blocks(gaps, count)
+        if start is None:
+            raise NoSpace(
+                f"cannot rebuild the index: there is no room to copy {namespace}/{name}, which has lost its footer",
+                where=device.where,
+                todo="Enlarge the volume with `curve volume extend`, and repeat the rebuild",
+            )
+        copy = Footer(namespace, name, (epoch, len(copies)), IndexEntry(entry.size, entry.checksum, [(start, count)]))
+        await device.write(start, footer.append(superblock.key, await _read_data(device, entry), copy))
+        copies.append(copy)
+    return copies
 
 
-async def _write_footer(device: Device, key: bytes, found: Footer) -> None:
-    """Write the footer of an intact object, together with the end of its data if they share a block."""
-    full_blocks, rest = divmod(found.entry.size, BLOCK_SIZE)
-    addresses = [at for start, count in found.entry.extents for at in range(start, start + count)][full_blocks:]
-    tail = footer.append(key, (await device.read(addresses[0], 1))[:rest] if rest else b"", found)
-    for number, at in enumerate(addresses):
-        await device.write(at, tail[number * BLOCK_SIZE : (number + 1) * BLOCK_SIZE])
+def _take_blocks(gaps: list[Extent], count: int) -> int | None:
+    """Remove `count` blocks from the first gap that has so many, and return their address, or None if no gap has."""
+    for number, (start, length) in enumerate(gaps):
+        if length >= count:
+            gaps[number] = (start + count, length - count)
+            return start
+    return None
 
 
 async def _find_superblock(device: Device, layout: Layout) -> Superblock:
