@@ -164,15 +164,20 @@ class Maintainer:
     async def _attempt(self, task: str, step: Awaitable[None]) -> None:
         try:
             await step
-        except DeletionPausedError:
-            # This is no failure. The health reports the rescue, and the worker's readiness an outage of the MDS.
+        except DeletionPausedError as pause:
+            # A rescue is no failure, and the health reports it. An MDS that does not answer is one.
+            if pause.__cause__ is not None:
+                self._report_failure(task, pause.__cause__)
             await asyncio.sleep(_RETRY_SECONDS)
         except (CurveError, OSError) as error:
-            metrics.FAILURES.labels(self._name, task).inc()
-            _log.warning(
-                "a maintenance task failed; it will be retried", filesystem=self._name, task=task, reason=str(error)
-            )
+            self._report_failure(task, error)
             await asyncio.sleep(_RETRY_SECONDS)
+
+    def _report_failure(self, task: str, error: BaseException) -> None:
+        metrics.FAILURES.labels(self._name, task).inc()
+        _log.warning(
+            "a maintenance task failed; it will be retried", filesystem=self._name, task=task, reason=str(error)
+        )
 
     async def _refresh_space(self) -> None:
         """Read the space usage, and start a separate scan for each quota directory that urgently needs space."""
