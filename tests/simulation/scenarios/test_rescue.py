@@ -1299,7 +1299,8 @@ def test_drain_deletes_no_original_whose_copy_is_missing_after_a_late_repair(rep
 
 
 @slow
-def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limit_of_its_quota() -> None:
+@pytest.mark.parametrize("is_store_full", [False, True])
+def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limits(is_store_full: bool) -> None:
     async def scenario(site: Rescuer) -> None:
         async def recover() -> None:
             async with open_session(cluster, FILESYSTEM) as session:
@@ -1321,6 +1322,8 @@ def test_file_that_is_back_in_the_trash_after_a_rescue_is_kept_beyond_the_limit_
         await remove_new_file(await site.mount(1), b"thesis")
         await site.rescue_after(recover)
         await remove_new_file(await site.mount(2), b"scratch")
+        if is_store_full:
+            site.world.store.headroom = 0
         start_worker(site)
         await asyncio.sleep(20)
         async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):

@@ -18,7 +18,7 @@ from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
-from curve_storage.fs.maintenance.deletion_gate import DeletionGate, DeletionPausedError, bypass_if
+from curve_storage.fs.maintenance.deletion_gate import DeletionGate, bypass_if
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.store_space import AMPLE_FREE_BYTES
 from curve_storage.fs.protocol.model import ROOT_INO
@@ -105,7 +105,11 @@ class Reclaimer:
         return self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
 
     def _is_out_of_space(self) -> bool:
-        """Return whether writes stop unless something is deleted. Garbage then bypasses the gate."""
+        """Return whether writes stop unless something is deleted.
+
+        Garbage then bypasses the gate. No file refers to it, and a change that a rescue has lost cannot have added a
+        reference, so this costs only what an early collection always does.
+        """
         return self._is_store_short() or any(each.throttled for each in self._space.directories)
 
     def _is_deletion_paced(self) -> bool:
@@ -117,15 +121,9 @@ class Reclaimer:
 
     async def expire_trash(self) -> None:
         while self._space.trash_due:
-            try:
-                command = ExpireTrash(history=await self._gate.check())
-            except DeletionPausedError:
-                # Writes are throttled only because of garbage, so that is no reason to purge the trash.
-                if not self._is_store_short():
-                    raise
-                command = ExpireTrash(only_for_space=True)
-            with bypass_if(command.only_for_space):
-                reply = await self._session.metadata.execute(self._partition_ino, command)
+            # Even a full store waits for the acceptance, because the rescue may have undone a recovery from the trash.
+            command = ExpireTrash(history=await self._gate.check())
+            reply = await self._session.metadata.execute(self._partition_ino, command)
             if not reply.purged:
                 return
             metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)

@@ -69,35 +69,16 @@ async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, clai
     assert await maintain(worker, 10) == [] and (await worker.ask(GetSpace())).usage == SpaceUsage()
 
 
-async def test_expired_entries_can_be_kept_as_long_as_their_space_is_not_needed(worker: Any, claim: int) -> None:
-    for name in "abc":
-        await create(worker, claim, name, remove=True)
-    worker.world.wait(110)
-    assert [(await worker.do(ExpireTrash(only_for_space=True))).purged for _ in range(2)] == [1, 0]
-    assert await maintain(worker) == []
-
-
 async def test_each_accepted_rescue_restarts_the_retention_time_once(worker: Any, claim: int) -> None:
     await create(worker, claim, "a", remove=True)
     for history in (7, 3):
         worker.world.wait(110)
-        assert not (await worker.do(ExpireTrash(only_for_space=True))).purged
         assert not (await worker.do(ExpireTrash(history=history))).purged
         assert not (await worker.ask(GetSpace())).trash_due
     worker.world.wait(90)
-    # An MDS that does not answer must not restart it.
-    assert not (await worker.do(ExpireTrash(only_for_space=True))).purged
     assert not (await worker.do(ExpireTrash(history=3))).purged
     worker.world.wait(10)
     assert (await worker.do(ExpireTrash(history=3))).purged == 1
-
-
-async def test_quota_directory_keeps_its_space_while_a_rescue_awaits_acceptance(worker: Any, claim: int) -> None:
-    await create(worker, claim, "in use", 900)
-    await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
-    await worker.do(ReportStore(5000, 500, 5000))
-    assert not (await worker.do(ExpireTrash(only_for_space=True))).purged
-    assert await maintain(worker) == []
 
 
 async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota(worker: Any, claim: int) -> None:

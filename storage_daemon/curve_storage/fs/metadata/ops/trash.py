@@ -129,34 +129,29 @@ def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
     if request.history not in (0, state.trash_history):
         state.trash_history = request.history
         state.trash_restarted_at = state.clock
-    entries, early = find_due(partition, request.disk_nearly_full, only_for_space=request.only_for_space)
+    entries, early = find_due(partition, request.disk_nearly_full)
     purge(partition, [entry.id for entry in entries])
     return ExpireTrashReply(purged=len(entries), early=early)
 
 
-def find_due(partition: Partition, disk_nearly_full: bool, *, only_for_space: bool = False) -> Due:
+def find_due(partition: Partition, disk_nearly_full: bool) -> Due:
     """Return the next trash entries to purge.
 
     The first of these reasons that applies determines the result:
 
-    1. Entries have reached the end of their retention period, unless `only_for_space` is set.
+    1. Entries have reached the end of their retention period.
     2. A quota directory no longer exists, or has more trash than its limits allow.
     3. A metaserver's disk is nearly full.
     4. The object store is short of space.
-
-    With `only_for_space`, no quota directory is purged at all.
     """
     files = trash_entries.oldest(partition, keys.TRASH, _ENTRIES_PER_STEP)
     quota_dirs = trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR, 1)
     expired = [each for each in files if _age_ms(partition, each) >= partition.state.trash_retention_ms]
     expired += [each for each in quota_dirs if _age_ms(partition, each) >= QUOTA_DIR_RETENTION_MS]
-    if (expired and not only_for_space) or not (files or quota_dirs):
+    if expired or not (files or quota_dirs):
         return Due(expired, early=False)
     if files and (due := _find_beyond_limits(partition)) is not None:
         return due
-    if only_for_space:
-        # A rescue may have lost the restore of a quota directory, which is then the only copy of a PVC that is in use.
-        return Due([each for each in _find_for_full_store(partition) if not each.is_quota_dir], early=True)
     # While a deleted quota directory is still being removed, wait, because that may end the shortage.
     needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):

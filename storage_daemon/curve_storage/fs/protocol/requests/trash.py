@@ -85,13 +85,11 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
     Attributes:
         disk_nearly_full: Whether a metaserver's disk is nearly full. The leader sets this.
-        only_for_space: Whether to purge only files whose space is needed. Nothing expires, and quota directories stay.
         history: The file system's `history`, which changes with each rescue, or 0 until that is accepted. A new value
             restarts the retention time of all entries, because it may have ended during the wait.
     """
 
     disk_nearly_full: bool = False
-    only_for_space: bool = False
     history: Number = 0
 
     traits = maintenance_traits(when_full=WhenFull.RUN)
