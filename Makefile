@@ -146,8 +146,11 @@ site: setup ## Build the documentation site in build/site; fails on broken links
 words: setup ## Count the hand-written words in docs; ARGS="PAGE..." counts single pages
 	@python scripts/count_words.py $(ARGS)
 
-screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in its guide
+screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture of Protection
 	unshare --mount python -m tests.integration.observability.screenshots
+
+front-page: tools ## Regenerate the README's transcripts and picture; needs `make up COMPILED=1 DISK_GIB=6`
+	python -m e2e.front_page $(ARGS)
 
 ##@ Programs and builds
 

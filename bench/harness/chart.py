@@ -1,4 +1,4 @@
-"""Draw the README's performance charts from bench/history.jsonl and bench/side_by_side.json (`make docs`)."""
+"""Draw the documentation's performance charts from bench/history.jsonl and bench/side_by_side.json (`make docs`)."""
 
 from __future__ import annotations
 

@@ -37,6 +37,10 @@ class Plugin:
         assert done.stdout, done.stderr.decode(errors="replace")
         return list(json.loads(done.stdout))
 
+    def diagnosis(self) -> str:
+        """Return the text that `doctor` prints."""
+        return "\n".join(line.rstrip() for line in self._run(("doctor",), b"").stdout.decode().splitlines())
+
     def _run(self, arguments: Sequence[str], stdin: bytes) -> subprocess.CompletedProcess[bytes]:
         environment = {**os.environ, "PATH": self._path}
         return subprocess.run(

@@ -1,4 +1,4 @@
-"""Save every page of a loaded playground's dashboard in both themes, and the guide's picture: `make screenshots`."""
+"""Save every page of a loaded playground's dashboard in both themes, and a guide's picture: `make screenshots`."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from playwright.async_api import Page
 from curve_storage.dashboard.server import create_app
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
+from testkit.browser import page_addresses, signed_in
 from testkit.docs.documents import ROOT
 from tests.integration.fs.cluster import FsPlayground
-from tests.integration.observability.browser import each_theme, page_addresses, running_dashboard, signed_in
+from tests.integration.observability.browser import each_theme, running_dashboard
 from tests.integration.observability.site import file_load, repeated
 from tests.support.dashboard import Environment
 from tests.support.protection import NOW, protected_cluster, troubled_cluster
@@ -70,7 +71,6 @@ async def save_pages(site: FsPlayground, link: str) -> None:
     charts_filled = time.monotonic() + CHART_SECONDS
     async with signed_in(link) as page:
         await asyncio.sleep(charts_filled - time.monotonic())
-        await page.screenshot(path=ROOT / "docs" / "images" / "dashboard.png", full_page=True)
         for name, address in page_addresses("/shop/orders-db").items():
             await page.goto(address)
             async for theme in each_theme(page):

@@ -21,9 +21,10 @@ from playwright.async_api import Page, expect
 from curve_storage.dashboard.server import create_app
 from curve_storage.diagnosis.bundle import read_bundle
 from curve_storage.units import BLOCK_SIZE, GiB, MiB
+from testkit.browser import page_addresses, signed_in
 from testkit.docs.documents import ROOT, blocks
 from tests.integration.fs.cluster import until
-from tests.integration.observability.browser import each_theme, page_addresses, running_dashboard, signed_in
+from tests.integration.observability.browser import each_theme, running_dashboard
 from tests.integration.observability.site import Site, block_load, file_load
 from tests.support.dashboard import HOSTILE, Environment
 from tests.support.protection import NOW, troubled_cluster

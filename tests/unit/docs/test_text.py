@@ -46,9 +46,9 @@ def test_pages_named_in_code_and_charts_exist() -> None:
     assert not [f"{path.relative_to(ROOT)}: {page}" for path, page in named if not (ROOT / page).is_file()]
 
 
-def test_readme_starts_with_make_up_and_make_test() -> None:
+def test_readme_starts_with_make_demo_and_make_test() -> None:
     first = next(block for block in blocks(ROOT / "README.md") if block.language == "sh")
-    assert [command.words for command in commands(first)] == [("make", "up"), ("make", "test")]
+    assert [command.words for command in commands(first)] == [("make", "demo"), ("make", "test"), ("make", "up")]
     assert "make test" in (ROOT / ".ci" / "run").read_text()
 
 
