@@ -87,6 +87,14 @@ async def test_overview_shows_each_pool_and_no_sum(dashboard: Dashboard) -> None
     assert "On node n2, the fullest of 2; unknown on 1 more" in text
 
 
+async def test_nodes_page_includes_the_capacity_that_is_offline(dashboard: Dashboard) -> None:
+    dashboard.state.pools[3].offline = 2 * GiB
+    await dashboard.refresh()
+    text = await read(dashboard, "/nodes")
+    assert "default Volume data 3 GiB of 6 GiB, 2 GiB is offline" in text
+    assert "local@n3 Volume data Unknown of 2 GiB, 2 GiB is offline" in text
+
+
 async def test_each_pool_has_its_own_forecast(dashboard: Dashboard) -> None:
     for _ in range(12):
         dashboard.state.pools[3].used += 10 * MiB
