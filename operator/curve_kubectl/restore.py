@@ -11,9 +11,10 @@ being restored. `source.shared` tells the source of a shared PVC from that of a 
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -79,6 +80,16 @@ class Request:
             return {Kind(each.partition("/")[0]) for each in self.sources}
         # A test of the backups in another namespace must not take away the volumes of the real one.
         return {Kind.SNAPSHOT, Kind.BACKUP} if self.to not in ("", self.namespace) else set(Kind)
+
+    @property
+    def names_single_sources(self) -> bool:
+        """Whether `sources` has only references, as the dashboard passes them, and no whole kind."""
+        return bool(self.sources) and all("/" in each for each in self.sources)
+
+    @property
+    def searched_kinds(self) -> set[Kind]:
+        """The kinds to search for. The volumes without a PersistentVolume are found with the retained ones."""
+        return self.kinds | {Kind.RETAINED} if self.names_single_sources else self.kinds
 
     def admits(self, source: Source) -> bool:
         """Return whether a source matches all conditions of the request."""
@@ -191,11 +202,11 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
                 f"its volume has been purged from the trash. To use an older source, delete pv/{each.id} and any PVC "
                 "that is bound to it, and repeat the command"
             )
-    for each in filter(request.admits, found.orphans):
+    for each in _list_blocking_orphans(found, request, restores):
         restore = restores[each.namespace, each.name] = Restore(each, request.to or each.namespace)
         restore.fail(
-            f"the volume {each.id} has no PersistentVolume. {restore_rules.BIND_ORPHAN}. To do without its data, name "
-            "another source with --from"
+            f"the volume {each.id} has no PersistentVolume. {restore_rules.BIND_ORPHAN}. To do without its data, run "
+            "`kubectl curve restore` with --at, or with only a kind of source, as in --from backup"
         )
     for each in filter(request.admits, found.sources):
         other = restores.get((each.namespace, each.name))
@@ -209,6 +220,18 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
             todo="See what there is: kubectl curve restore --all-namespaces --list",
         )
     return [restore for _, restore in sorted(restores.items())]
+
+
+def _list_blocking_orphans(found: Findings, request: Request, chosen: Collection[tuple[str, str]]) -> list[Source]:
+    """Return the volumes without a PersistentVolume whose PVCs must not get older data.
+
+    Picking one entry from the list of sources is no decision against such a volume, because it is not in that list.
+    `chosen` has the namespace and name of each PVC for which a source has been chosen.
+    """
+    if not request.names_single_sources:
+        return list(filter(request.admits, found.orphans))
+    unrestricted = dataclasses.replace(request, sources=())
+    return [each for each in found.orphans if (each.namespace, each.name) in chosen and unrestricted.admits(each)]
 
 
 def _find_origin(found: Findings, request: Request, restore: Restore) -> Source | None:
@@ -556,7 +579,7 @@ def run(
     kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], request: Request, seconds: float, *, dry_run: bool
 ) -> list[Restore]:
     """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
-    found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)
+    found = restore_search.search(kubectl, curve, drivers, request.namespace, request.searched_kinds)
     restores = select(found, request, partial(restore_search.find_namespace_uid, kubectl))
     check_claims_and_classes(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
     check_obstacles(kubectl, restores)

@@ -490,6 +490,16 @@ def test_volume_without_a_persistent_volume_is_not_passed_over(
         assert plan(*objects, curve=with_live(row), replace=True, **choice).result == "planned"
 
 
+@pytest.mark.parametrize("row", [live_volume(9, "a/db"), live_volume(9, path="/csi/db")])
+def test_picking_one_source_as_the_dashboard_does_passes_over_no_live_volume(row: dict[str, Any]) -> None:
+    picked = {"sources": ["backup/a-db5"], "names": ["db"]}
+    refused = plan(curve=with_live(row), **picked)
+    assert restore.count_unfinished([refused], restore.Request("a"), dry_run=True) == 1
+    for choice in ({"at": at(5)}, {"to": "copy"}):
+        assert plan(curve=with_live(row), **picked, **choice).result == "planned"
+    assert plan(curve=with_live(live_volume(9, "a/other")), sources=["backup/a-db5"]).result == "planned"
+
+
 @pytest.mark.parametrize(("handle", "results"), [("/shared/other", ["failed"]), ("/shared/pvc-1", [])])
 def test_shared_volume_without_a_persistent_volume_is_reported_although_it_has_no_backup(
     handle: str, results: list[str]
