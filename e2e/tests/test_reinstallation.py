@@ -144,7 +144,7 @@ def test_installation_waits_until_the_earlier_cluster_is_adopted(
     assert "/var/lib/curve/disk0 (not in spec) on" in message and "/var/lib/curve/curve-system-curve/etcd-" in message
     assert all(node.name in message for node in box.nodes())
     assert earlier in guides.follow("install", "Nodes with an earlier cluster's data")
-    assert "EarlierDataFound" in box.kubectl("events", "-n", NAMESPACE, "--for=curvecluster/curve")
+    assert "EarlierDataUnresolved" in box.kubectl("events", "-n", NAMESPACE, "--for=curvecluster/curve")
     findings = plugin.findings()
     assert findings[0]["code"] == "earlier_data" and earlier in findings[0]["evidence"], findings
 

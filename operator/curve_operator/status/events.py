@@ -34,7 +34,7 @@ _PROBLEMS = {
     ("DataRemoved", "False"): "DataNotRemoved",
     ("DeletionBlocked", "True"): "DeletionBlocked",
     ("DisksRefused", "True"): "DisksRefused",
-    ("EarlierData", "True"): "EarlierDataFound",
+    ("EarlierData", "True"): "EarlierDataUnresolved",
     ("Reconciled", "False"): "ReconcileFailed",
     ("RolloutBlocked", "True"): "RolloutBlocked",
     ("SpaceAvailable", "False"): "StoreNearlyFull",

@@ -116,12 +116,13 @@ node_tainted:
 earlier_data:
   severity: critical
   leads: true
-  summary: A new cluster does not start, because its nodes hold the data of an earlier cluster.
+  summary: A new cluster does not start, because its nodes hold an earlier cluster's data, or lack the data to adopt.
   explains:
     [mds_unreachable, mds_unknown, dns_unavailable, pod_not_ready, controller_down, provisioning_failed, claim_pending,
      resource_not_serving, resource_waiting]
   remedy: >-
     Adopt that data or erase it, by naming the earlier cluster's ID in `cluster.spec.earlierData` of the Helm values.
+    If the data to adopt is missing, mount its disks or correct their paths.
   runbook: how-to/install.md#nodes-with-an-earlier-clusters-data
 etcd_unavailable:
   severity: critical

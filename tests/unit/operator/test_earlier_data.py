@@ -161,7 +161,7 @@ async def test_new_cluster_waits_until_the_data_is_adopted(site: Site) -> None:
     assert not site.has_daemons and site.status("a", "demo")["phase"] == "Pending"
     for text in (f"`adopt: {FIRST}`", f"`erase: [{FIRST}]`", f"{DISK} on n0, n1, n2", f"{DATA}/a-demo/etcd-b on n1"):
         assert text in site.message
-    (event,) = site.events("EarlierDataFound")
+    (event,) = site.events("EarlierDataUnresolved")
     assert event in site.message
 
     site.change(earlierData={"adopt": SECOND})
@@ -197,6 +197,47 @@ async def test_adoption_needs_the_earlier_disks(site: Site) -> None:
     await site.run()
     assert site.reason == "DisksMissing" and f"{DATA}/old (not in spec) on n0, n1, n2" in site.message
     site.change(storage={"nodeSelector": {}, "directories": [{"path": f"{DATA}/old"}]})
+    await site.run()
+    assert site.has_daemons
+
+
+@pytest.mark.parametrize(("unmounted", "reason"), [("/", "NothingToAdopt"), (DISK, "DisksMissing")])
+async def test_adoption_waits_until_the_disks_are_mounted(site: Site, unmounted: str, reason: str) -> None:
+    site.leave_data(FIRST)
+    for node in NODES:
+        site.path(node, unmounted).rename(site.root / f"unmounted-{node}")
+    site.change(earlierData={"adopt": FIRST})
+    await site.run(5, seconds=40)
+    assert not site.has_daemons and site.reason == reason and "Mount" in site.message
+    for node in NODES:
+        (site.root / f"unmounted-{node}").rename(site.path(node, unmounted))
+    await site.run(4, seconds=40)
+    assert site.has_daemons and site.events("EarlierDataResolved") == [f"the data of cluster {FIRST} is being adopted"]
+
+
+CLAIM_SET = {"name": "ssd", "count": 3, "size": "9Gi", "storageClassName": "cloud"}
+ON_CLAIMS = {"etcd": {"volumeClaim": {}}, "storage": {"volumeClaimSets": [CLAIM_SET]}}
+
+
+@pytest.mark.parametrize("spec", [{}, ON_CLAIMS])
+async def test_cluster_with_nothing_to_adopt_starts_only_without_that_choice(site: Site, spec: dict[str, Any]) -> None:
+    site.change(earlierData={"adopt": FIRST}, **spec)
+    await site.run()
+    assert not site.has_daemons and "remove spec.earlierData.adopt" in site.message
+    site.change(earlierData={})
+    await site.run()
+    assert site.has_daemons
+
+    # The choice has no effect on a cluster that has started.
+    site.change(earlierData={"adopt": FIRST})
+    await site.run()
+    assert "EarlierData" not in [each["type"] for each in site.status("a", "demo")["conditions"]]
+
+
+async def test_cluster_on_claims_adopts_those_that_remain(site: Site) -> None:
+    site.change(earlierData={"adopt": FIRST}, **ON_CLAIMS)
+    metadata = {"namespace": "a", "name": "data-demo-etcd-a-0", "labels": names.labels("demo", "etcd")}
+    site.put({"kind": "PersistentVolumeClaim", "metadata": metadata})
     await site.run()
     assert site.has_daemons
 

@@ -87,7 +87,10 @@ def plan_survey(
     for job in _list_jobs(settings, observed):
         if job.name not in job_names.values():
             plan.add(Delete(Job, job.name, "its search for the data of earlier clusters is no longer needed"))
-    if observed.surveys is None or not jobs:
+    if observed.surveys is None:
+        return True
+    # A cluster that stores nothing on its nodes adopts the earlier one by finding its PVCs.
+    if not jobs and (observed.claims or not settings.earlier_data.adopt):
         return True
 
     surveys: dict[str, NodeSurvey] = {}
@@ -113,7 +116,9 @@ def plan_survey(
         return True
     plan.wait_for(condition.message)
     for node, survey in surveys.items():
-        if not pending and (survey.found or survey.error) and survey.as_of and now - survey.as_of > REPEAT_AFTER:
+        # The disk with the data to adopt may be mounted later, on any node.
+        may_change = survey.found or survey.error or settings.earlier_data.adopt
+        if not pending and may_change and survey.as_of and now - survey.as_of > REPEAT_AFTER:
             plan.add(Delete(Job, job_names[node], f"the data on {node} is to be examined again"))
     return False
 
@@ -163,8 +168,16 @@ def _decide(
             "Repair that node or disk, or remove it from spec"
         )
         return ConditionUpdate(CONDITION, None, "CheckFailed", message)
+    if choice.adopt:
+        searched = f"on {names.abbreviate(list(surveys))}" if surveys else "on any node or PersistentVolumeClaim"
+        message = (
+            f"the data of cluster {choice.adopt}, which spec.earlierData.adopt names. None was found {searched}. "
+            "Mount its disks, or correct the nodes and paths in spec. To start without that data, remove "
+            "spec.earlierData.adopt (cluster.spec.earlierData.adopt in the Helm values)"
+        )
+        return ConditionUpdate(CONDITION, True, "NothingToAdopt", message)
     # The metadata on an etcd member's PVC would revive the cluster whose disks have just been erased.
-    if choice.erase and not choice.adopt and observed.claims:
+    if choice.erase and observed.claims:
         message = (
             f"the PersistentVolumeClaims of an earlier cluster to be deleted, because spec.earlierData.erase applies "
             f"only to the nodes: {names.abbreviate(observed.claims)}. To keep them instead, remove that field"
@@ -195,11 +208,11 @@ def _decide_adoption(
         )
         return ConditionUpdate(CONDITION, True, "Found", message)
     disks = set(chunkserver.host_paths(settings, layout))
-    unused = [place for place in found[adopted] if place not in used and not _is_etcd(place)]
-    if disks and unused and disks.isdisjoint(found[adopted]):
+    if disks and disks.isdisjoint(found[adopted]):
         message = (
-            f"spec.storage to name the disks of cluster {adopted}, which cannot be adopted without them. "
-            f"{_describe_data({adopted: unused}, used)}"
+            f"the disks of cluster {adopted}, because none in spec.storage has its data. Mount them, or correct the "
+            f"paths. If they are lost, replace `adopt` with `erase: [{adopted}]` in spec.earlierData to start an empty "
+            f"cluster. {_describe_data({adopted: found[adopted]}, used)}"
         )
         return ConditionUpdate(CONDITION, True, "DisksMissing", message)
     return ConditionUpdate(CONDITION, False, "Adopted", f"the data of cluster {adopted} is being adopted")
