@@ -154,6 +154,13 @@ states:
     tests:
     - tests/unit/operator/test_earlier_data.py::test_new_cluster_waits_until_the_data_is_adopted
     - tests/unit/operator/test_earlier_data.py::test_erasing_starts_an_empty_cluster_and_spares_every_later_one
+  - state: A new cluster does not start without the data to adopt
+    waits_for: The disks of the cluster in `earlierData.adopt`
+    findings: [earlier_data]
+    remedy: Mount them or correct their paths, or remove `earlierData.adopt`
+    tests:
+    - tests/unit/operator/test_earlier_data.py::test_adoption_waits_until_the_disks_are_mounted
+    - tests/unit/operator/test_earlier_data.py::test_cluster_with_nothing_to_adopt_starts_only_without_that_choice
   - state: A new cluster does not start before its nodes are examined
     waits_for: A node or disk that may hold an earlier cluster's data
     findings: [resource_not_serving]
@@ -164,6 +171,11 @@ states:
     findings: [rollout_blocked, node_cordoned, node_tainted]
     remedy: Uncordon the node, remove its taint, or do what the condition says
     tests: [tests/unit/operator/test_rollout_obstacles.py::test_node_that_would_refuse_new_pods_is_passed_over_until_it_accepts_them]
+  - state: A rollout does not stop a daemon for its new image
+    waits_for: An image that the node can pull and run
+    findings: [rollout_blocked]
+    remedy: Correct the image or the pull secrets
+    tests: [tests/unit/operator/test_image_checks.py::test_no_daemon_is_stopped_until_the_image_is_corrected]
   - state: A resource is neither changed nor deleted
     waits_for: An operator that is paused or gone
     findings: [resource_waiting]

@@ -26,6 +26,7 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.components import snapshotclone
+from curve_operator.controllers.cluster import image_checks
 from curve_operator.model.observed import component_of
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.model.feature_level import LEVEL
@@ -186,9 +187,10 @@ class FakeCluster:
     async def kubelets(self) -> None:
         """Start pending pods forever. Each waits one extra poll, so that pods deleted together are seen together."""
         seen: set[str] = set()
+        daemons = f"{names.LABEL_COMPONENT}!={image_checks.COMPONENT}"
         while True:
             await asyncio.sleep(0.05)
-            pods = await list_manifests(self.kube, Pod, self.namespace, fields="status.phase=Pending")
+            pods = await list_manifests(self.kube, Pod, self.namespace, daemons, fields="status.phase=Pending")
             self.away = {_domain(pod) for pod in pods if _identity(pod) in self._ran}
             due = [
                 pod

@@ -9,9 +9,10 @@ from typing import Any
 import curve_operator
 from curve_kube.objects.custom import CurveCluster, CurveFilesystem
 from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Container
 from curve_operator import names
 from curve_operator.components.daemon_placement import place_daemons
-from curve_operator.controllers.cluster import deletion, earlier_data
+from curve_operator.controllers.cluster import deletion, earlier_data, image_checks
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.filesystem import objectserver
@@ -56,7 +57,7 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
-    """Return the workloads of a cluster, its survey, its deletion, and its object servers."""
+    """Return the workloads of a cluster, its survey, an image check, its deletion, and its object servers."""
     directory = Path(curve_operator.__file__).with_name("templates")
     with_pods = {path.name.split(".")[0] for path in directory.iterdir() if "containers:" in path.read_text()}
     assert with_pods == TEMPLATES, "a template with pods was added or removed; update TEMPLATES and workloads()"
@@ -77,6 +78,7 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
         *(dict(action.manifest) for action in plan.actions if isinstance(action, Apply)),
         *deletion.wipe_jobs(settings, observed),
         *earlier_data.survey_jobs(settings, place_daemons(settings, observed)).values(),
+        image_checks.build_job(settings, NODES[-1].name, Container(name="mds", image=settings.image)),
     ]
     return [item for item in found if "template" in item.get("spec", {})]
 

@@ -228,7 +228,7 @@ class ObservedCluster(ObservedResource):
         claims: The PVCs of the daemons, including former etcd members, except those being deleted.
         self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
         volume_affinities: The nodes that can use each of the daemons' bound PVCs.
-        refusals: The StatefulSets whose new pods the API server would refuse. Read only for those about to restart.
+        refusals: The StatefulSets about to restart whose new pods would be refused, or whose image is unchecked.
         surveys: What each Job has found of earlier clusters on its node. None once the cluster has had daemons.
     """
 

@@ -17,6 +17,8 @@ class ObstacleReason(Enum):
     INSUFFICIENT_RESOURCES = "InsufficientResources"
     QUOTA_EXCEEDED = "QuotaExceeded"
     POD_REFUSED = "PodRefused"
+    IMAGE_UNAVAILABLE = "ImageUnavailable"
+    CHECKING_IMAGE = "CheckingImage"
 
 
 @dataclass(frozen=True)
@@ -26,3 +28,8 @@ class Obstacle:
     reason: ObstacleReason
     cause: str
     remedy: str
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether this is a normal step of a rollout, which is waited for without setting the condition."""
+        return self.reason is ObstacleReason.CHECKING_IMAGE

@@ -5,7 +5,7 @@ rollout by choosing which manifests to apply in each reconcile. An annotation ho
 other fields differ, nothing restarts, and the manifest is applied at once.
 
 An *obstacle* is a reason why a new pod could not start. `planning.scheduling` finds those of the nodes. Those of the
-API server need I/O: the controller checks the plan's `restarts`, and plans again if there are `refusals`.
+API server and the images need I/O: the controller checks the plan's `restarts`, and plans again with the `refusals`.
 """
 
 from __future__ import annotations
@@ -250,6 +250,9 @@ class _Rollout:
             self.plan.restarts.append(Restart(manifest, pods))
 
     def _report(self, obstacle: Obstacle) -> None:
+        if obstacle.is_transient:
+            self.plan.wait_for(f"{self.component} to restart with new settings: {obstacle.cause}")
+            return
         # A lost node is no unfinished work if its daemons hold up nothing else. They get their turn when it is back.
         if self.independence and obstacle.reason in (ObstacleReason.NODE_NOT_READY, ObstacleReason.NODE_COMPROMISED):
             return

@@ -72,7 +72,7 @@ class Scheduler:
 
     Args:
         volumes: The node affinity of the daemons' volumes, by the name of the PVC.
-        refusals: The StatefulSets whose new pods the API server would refuse.
+        refusals: The StatefulSets whose new pods the API server would refuse, or whose image has not passed its check.
         compromised: The names of the nodes that an intruder controls.
     """
 

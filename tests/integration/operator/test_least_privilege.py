@@ -231,7 +231,8 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
     kubernetes.apply(namespace("strict"), *(each for each in charts if each["kind"] == "ServiceAccount"))
     until("it has its account", lambda: "default" in run(kubernetes, "get", "serviceaccounts", "-n", "strict"))
     on_claims = pods({**BASE, "metaserver": {}, "etcd": {"volumeClaim": {}}})
-    assert refused(kubernetes, on_claims, "insufficient quota") == set(map(role_of, on_claims)) - {"wipe"}
+    jobs = {"wipe", "image-check"}
+    assert refused(kubernetes, on_claims, "insufficient quota") == set(map(role_of, on_claims)) - jobs
     for chart in (charts, rendered("curve", "strict", {"cluster": {"allowBootDisks": True}}, only("cluster"), gke)):
         run(kubernetes, "delete", "resourcequotas", "--all", "-n", "strict")
         kubernetes.apply(*(each for each in chart if each["kind"] == "ResourceQuota"))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from curve_kube.objects.pods import Pod
-from curve_kube.objects.workloads import StatefulSet
+from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.connection import connect
@@ -169,6 +169,15 @@ async def test_daemon_is_not_stopped_while_kubernetes_would_refuse_its_new_pod(
         assert (workload.spec.template.spec.containers[0].resources.requests["cpu"] == "1") == bool(reason)
         return reason
 
+    async def await_check(image: str) -> Any:
+        await cluster.apply({**spec("2"), "image": image})
+        await cluster.until(lambda status: f"checking the image {image}" in status["message"], reconcile)
+        (job,) = await list_manifests(kube, Job, cluster.namespace)
+        return job
+
+    async def read_image() -> str:
+        return (await kube.require(StatefulSet, daemon, cluster.namespace)).spec.template.spec.containers[0].image
+
     def spec(cores: str) -> dict[str, Any]:
         disks = {
             "nodes": [{"name": "only"}],
@@ -203,6 +212,27 @@ async def test_daemon_is_not_stopped_while_kubernetes_would_refuse_its_new_pod(
             # The quota has room for the new pod only when the old one has gone.
             set_status("quota/cores", used={"requests.cpu": "1"})
             assert await find_obstacle() == ""
+
+            # The new pod of the daemon runs on the node, which cannot pull the next image.
+            kubectl("delete", "quota/cores")
+            kubectl("delete", f"pod/{daemon}-0", "--force")
+            await cluster.until(settled, reconcile)
+            create("Binding", f"{daemon}-0", target={"kind": "Node", "name": "only"})
+            job = await await_check("curve:typo")
+            template = job["spec"]["template"]
+            pod = f"{job['metadata']['name']}-x"
+            create("Pod", pod, spec=template["spec"], metadata={"name": pod, "labels": template["metadata"]["labels"]})
+            waiting = {"name": "check", "state": {"waiting": {"reason": "ErrImagePull"}}}
+            set_status(f"pod/{pod}", containerStatuses=[waiting])
+            await cluster.until(lambda status: "ErrImagePull" in status["message"], reconcile)
+            assert await read_image() == "curve:test"
+            job = await await_check("curve:2")
+            assert await read_image() == "curve:test"
+            set_status(f"job/{job['metadata']['name']}", succeeded=1)
+            await reconcile()
+            assert await read_image() == "curve:2"
+            await reconcile()
+            assert not await list_manifests(kube, Job, cluster.namespace)
         finally:
             await operator.close()
             kubectl("delete", "node/only")

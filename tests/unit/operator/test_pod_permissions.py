@@ -43,7 +43,7 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
         "dashboard": {"token"},
         "etcd": {"root", "folder"},
         **{role: {"root", "folder", *FILES} for role in ("chunkserver", "metaserver", "wipe")},
-        **{role: set() for role in ("mds", "objectserver", "fs-worker", "snapshotclone")},
+        **{role: set() for role in ("mds", "objectserver", "fs-worker", "snapshotclone", "image-check")},
     }
 
 
@@ -53,7 +53,7 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {
         "chunkserver": {"privileged", "/dev", "folder"},
         "wipe": {"privileged", "/dev", "folder"},
-        **{role: set() for role in ("etcd", "mds", "objectserver", "snapshotclone")},
+        **{role: set() for role in ("etcd", "mds", "objectserver", "snapshotclone", "image-check")},
         "controller": {"token"},
         "snapshot-controller": {"token"},
         "node": {"privileged", "/dev", "folder", "token"},

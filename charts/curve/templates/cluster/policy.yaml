@@ -26,7 +26,7 @@ spec:
     - podSelector:
         matchLabels: {{ toJson $own }}
         matchExpressions:
-        - {key: app.kubernetes.io/component, operator: NotIn, values: [etcd, wipe]}
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [etcd, image-check, wipe]}
     {{- toYaml $clients | nindent 4 }}
   {{- with .Values.networkPolicy.restFrom }}
   - ports: [{port: rest}]
@@ -47,7 +47,7 @@ spec:
     - podSelector:
         matchLabels: {{ toJson $own }}
         matchExpressions:
-        - {key: app.kubernetes.io/component, operator: NotIn, values: [chunkserver, dashboard, fs-worker, metaserver, wipe]}
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [chunkserver, dashboard, fs-worker, image-check, metaserver, wipe]}
     - {{ toJson $operator }}
   - ports: [{port: peer}]
     from:

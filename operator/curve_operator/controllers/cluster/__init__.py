@@ -14,5 +14,5 @@ stopped at any point.
 `parse_spec` converts the resource to `ClusterSettings`. `dependents` and `path_conflicts` add to the observed state.
 The remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `replacement` with
 `renaming`, `confirmation` and `deadline` (new keys after a leak), `tls_mode`, `backup`, `earlier_data`,
-`etcd_cleanup`, `deletion_blockers` and `deletion`.
+`image_checks`, `etcd_cleanup`, `deletion_blockers` and `deletion`.
 """

@@ -19,6 +19,7 @@ from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.cluster import metrics
 from curve_operator.controllers.cluster.admission import find_refusals
 from curve_operator.controllers.cluster.apply import apply_plan
+from curve_operator.controllers.cluster.image_checks import plan_image_checks
 from curve_operator.controllers.cluster.observe import observe, observe_path_conflicts
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
@@ -109,9 +110,11 @@ class ClusterReconciler:
         # Plan in a thread. With many nodes and a busy CPU it takes seconds, and the Lease must be renewed meanwhile.
         plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
         # A refusal only removes restarts from the plan, so those that remain have been checked.
-        if refusals := await find_refusals(self.kube, settings.namespace, plan.restarts):
+        checks = plan_image_checks(settings, observed, plan.restarts, now)
+        if refusals := checks.obstacles | await find_refusals(self.kube, settings.namespace, plan.restarts):
             observed = replace(observed, refusals=refusals)
             plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
+        plan.actions += checks.actions
         # The Lease may have been lost while observing and planning, and another operator process may be acting now.
         if not self.is_leader():
             return REQUEUE_WAITING

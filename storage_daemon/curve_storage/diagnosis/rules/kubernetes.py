@@ -45,7 +45,11 @@ _WAITING_CONDITIONS: Final = {
     **dict.fromkeys(("CredentialsRead", "WorkerActive", "GarbageCollected", "StoresConfigured"), "False"),
     **dict.fromkeys(("Reconciling", "Progressing"), "True"),
 }
-_OBSTACLES: Final = {"NodeCordoned": "a node is cordoned", "NodeTainted": "a node has a taint"}
+_OBSTACLES: Final = {
+    "NodeCordoned": "a node is cordoned",
+    "NodeTainted": "a node has a taint",
+    "ImageUnavailable": "a node cannot pull or run the new image",
+}
 """The reasons of the condition RolloutBlocked that the first line of a finding names."""
 _WAITING_SECONDS: Final = threshold("resource_waiting", "minutes") * 60
 _PENDING_SNAPSHOT_SECONDS: Final = threshold("snapshot_pending", "minutes") * 60
