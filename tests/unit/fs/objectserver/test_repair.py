@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from curve_storage.errors import Corruption, FailedPrecondition, NoSpace, Unavailable
-from curve_storage.fs.objectserver.volume_backend import footer, repair
+from curve_storage.fs.objectserver.volume_backend import extents, footer, repair
 from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore.api import MARKER_NAME
@@ -77,6 +77,51 @@ async def test_a_check_finds_an_unreadable_page_that_opening_does_not_need() -> 
     await opened(blocks)
     assert (await repair.check(blocks, "/volume", SMALL, data=False)).index_problems
     assert sorted(await rebuilt(blocks)) == names
+
+
+def find_page(store: VolumeObjectStore, text: bytes) -> int:
+    """Return the number of the last index page that contains `text`."""
+    return max(number for number in range(store._pages.count) if text in (store._pages.get(number) or b""))
+
+
+async def test_an_index_with_a_page_of_another_table_is_reported_and_can_be_rebuilt() -> None:
+    """A rescue can leave a page as it was before or after SQLite used it for something else."""
+    blocks, store, directory = await made()
+    names = [f"{number:0200}" for number in range(60)]
+    for name in names:
+        await directory.put(name, b"d" * B)
+    await directory.delete(names[:4])
+    ((root,),) = store._database.sql.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'free_by_length'")
+    store._pages.set(find_page(store, names[-1].encode()), store._pages.get(root - 1))
+    await store._pages.sync()
+    assert (await repair.check(blocks := blocks.successor(), "/volume", SMALL)).index_problems
+    assert await rebuilt(blocks) == dict.fromkeys(names[4:], b"d" * B)
+
+
+async def test_an_index_with_extents_outside_the_volume_is_reported_and_can_be_rebuilt() -> None:
+    """The end of a long list of extents has a page of its own, which can have any other content after a rescue."""
+    blocks, store, directory = await made(5 * STRIPE)
+    names = await fill(directory)
+    await directory.delete(names[::2])
+    await directory.put("large", large := b"l" * 400 * B)
+    page = find_page(store, extents.encode(store._index.find(1, "large").extents[-9:]))
+    store._pages.set(page, bytes(4).ljust(B, b"\x01"))
+    await store._pages.sync()
+    assert (await repair.check(blocks := blocks.successor(), "/volume", SMALL)).index_problems
+    assert await rebuilt(blocks) == dict.fromkeys(names[1::2], b"x") | {"large": large}
+
+
+async def test_a_rebuild_copies_an_object_once_although_a_damaged_index_lists_it_twice() -> None:
+    """A page from before a split has the same entries as the one that was split off."""
+    blocks, store, directory = await made()
+    expected = {f"{number:0200}": b"d" * B for number in range(40)}
+    for name, data in expected.items():
+        await directory.put(name, data)
+    first, last = (find_page(store, name.encode()) for name in (min(expected), max(expected)))
+    store._pages.set(first, store._pages.get(last))
+    await store._pages.sync()
+    del blocks.content[footer.address(store._index.find(1, max(expected)))]
+    assert await rebuilt(blocks.successor()) == expected
 
 
 async def test_file_content_cannot_imitate_a_footer() -> None:

@@ -91,7 +91,8 @@ class Index:
 
     def entries(self) -> list[tuple[int, str, IndexEntry]]:
         """Return the namespace, name and entry of every object."""
-        rows = self._rows("SELECT folder, name, size, checksum, extents FROM objects")
+        # In a damaged index, this table can include a page of `free_by_length`, whose rows have no extents.
+        rows = self._rows("SELECT folder, name, size, checksum, extents FROM objects WHERE typeof(extents) = 'blob'")
         return [
             (namespace, name, IndexEntry(size, crc, extents.decode(runs))) for namespace, name, size, crc, runs in rows
         ]

@@ -216,6 +216,7 @@ async def _copy_unselected(
         copy = Footer(namespace, name, (epoch, len(copies)), IndexEntry(entry.size, entry.checksum, [(start, count)]))
         await device.write(start, footer.append(superblock.key, await _read_data(device, entry), copy))
         copies.append(copy)
+        selected.add((namespace, name))
     return copies
 
 

@@ -139,6 +139,8 @@ class VolumeObjectStore:
     async def read_index(self) -> tuple[list[tuple[int, str, IndexEntry]], list[str]]:
         """Return all entries and the inconsistencies in the index. Raises Unavailable if it cannot be read.
 
+        A damaged index can list a name twice. Entries with blocks outside the volume are left out.
+
         The whole index stays in memory afterwards, so do not call this on a store that serves clients.
         """
         for number in range(self._pages.count):
@@ -153,7 +155,9 @@ class VolumeObjectStore:
             lambda: (index.structural_problems(), index.entries(), index.all_free())
         )
         used = [extent for _, _, entry in entries for extent in entry.extents]
-        return entries, problems + self._find_space_problems(used=used, free=free)
+        size = self._device.size
+        readable = [(namespace, name, entry) for namespace, name, entry in entries if _lies_below(entry, size)]
+        return readable, problems + self._find_space_problems(used=used, free=free)
 
     def set_checked_rescue(self, rescued_epoch: int) -> None:
         """Record, with the next change, that the index was intact after a rescue. Call it right after `open`."""
@@ -416,6 +420,10 @@ class VolumeObjectStore:
             where=self._where(namespace),
             todo="Check that this is the volume on which the file system was created",
         )
+
+
+def _lies_below(entry: IndexEntry, end: int) -> bool:
+    return all(end_of(extent) <= end for extent in entry.extents)
 
 
 def _count_blocks(extents: list[Extent]) -> int:
