@@ -10,20 +10,21 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from crc32c import crc32c
 from typer.testing import CliRunner
 
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.cli.commands import filesystem_partitions, filesystem_space
+from curve_storage.cli.commands import filesystem_partitions, filesystem_space, object_store
 from curve_storage.cli.main import app
 from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.consensus.api import GroupStatus, Role
-from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound, PoolFull
-from curve_storage.fs.admin import eviction, fsck, lifecycle, marker_repair, partitions, quotas, snapshot_list, stores
+from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound, PoolFull, Unavailable
+from curve_storage.fs.admin import eviction, fsck, lifecycle, partitions, quotas, snapshot_list, stores
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
@@ -35,6 +36,7 @@ from curve_storage.fs.maintenance.orphans import OrphanReport
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata.ops import trash as trash_ops
 from curve_storage.fs.objectserver import growth
+from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.referrals import AddReferral
@@ -49,7 +51,7 @@ from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.view import trash
 from curve_storage.mds.volumes.purging import SEGMENT_LIMIT_INTERVAL
 from curve_storage.model.holder import NodeHolder
-from curve_storage.objectstore.api import VOLUME_LABEL, StoreSpace
+from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL, StoreSpace
 from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.copysets import _write_damage_marker
@@ -58,6 +60,7 @@ from curve_storage.units import BLOCK_SIZE, GiB, KiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine
+from tests.simulation.fs.object_servers import SERVICE, ObjectServers, retry
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.store import Store
 from tests.simulation.fs.workers import WorkerMachine
@@ -229,6 +232,7 @@ def run(
     seed: int = 5,
     replicas: int = 0,
     intact_metaservers: int = 0,
+    object_servers: bool = False,
 ) -> None:
     world = FilesWorld(seed)
     world.storm = False
@@ -239,7 +243,9 @@ def run(
     world.chunkservers += [(MetaMachine if files else StorageMachine)(world, number + 1) for number in range(disks)]
     site = Rescuer(world, scenario, replicas or disks)
     world.chunkservers += [MetaMachine(world, disks + number + 1) for number in range(intact_metaservers)]
-    run_to_end(site, simulated_files(world) if files or intact_metaservers else simulated(world))
+    world.object_servers = ObjectServers(world) if object_servers else None
+    servers = world.object_servers.machines.values() if world.object_servers else ()
+    run_to_end(site, simulated_files(world) if files or intact_metaservers else simulated(world), *servers)
 
 
 async def lose_majority_of_volumes(site: Rescuer, *, step: str = "", victim: str = "") -> None:
@@ -1060,7 +1066,7 @@ def test_clone_whose_end_a_rescue_has_lost_stays_until_it_is_accepted(monkeypatc
     run(scenario, files=True)
 
 
-async def create_file_with_objects(site: Rescuer) -> tuple[Inode, set[str]]:
+async def create_file_with_objects(site: Rescuer, path: str = "/store") -> tuple[Inode, set[str]]:
     """Create a file system with a store on a volume, and a file in it. Return the file and the names of its objects."""
     cluster = site.connection
     objects = site.world.store.objects
@@ -1068,9 +1074,9 @@ async def create_file_with_objects(site: Rescuer) -> tuple[Inode, set[str]]:
     await retry_until_ready(lambda: site.mds.topology.CreatePool(pool, timeout=10))
     await site.until("all replicas exist", lambda: not site.tables.unestablished)
     # The simulated store stands for the contents of this volume.
-    volume = pb.CreateVolumeRequest(path="/store", size=2 * GiB, labels={VOLUME_LABEL: FILESYSTEM})
+    volume = pb.CreateVolumeRequest(path=path, size=2 * GiB, labels={VOLUME_LABEL: FILESYSTEM})
     await site.call(site.mds.namespace.CreateVolume, volume)
-    await site.write("/store", "abcd")
+    await site.write(path, "abcd")
     await lifecycle.create(cluster, FILESYSTEM, store="/store", options={}, retention=lifecycle.MIN_RETENTION)
     mount = await site.mount(1)
     file = await create_file(mount, "file")
@@ -1239,36 +1245,55 @@ def test_drain_can_end_although_the_survivor_has_missed_its_start(is_cancelled: 
 
 
 @slow
-def test_drain_finishes_although_a_rescue_has_lost_all_of_its_target() -> None:
+@pytest.mark.parametrize("phase", [StorePhase.DRAINING, StorePhase.MOVED])
+def test_drain_finishes_although_a_rescue_has_lost_all_of_its_target(
+    phase: StorePhase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The target is a real object server, which reports a missing marker as an outage."""
+
     async def scenario(site: Rescuer) -> None:
         cluster = site.connection
-        source = site.world.store
-        target = Store(site.world)
-        site.world.open_store = lambda location: target if location == "/target" else source
-        _, originals = await create_file_with_objects(site)
+        source = Store(site.world)
+        site.world.open_store = lambda _: source
+        _, originals = await create_file_with_objects(site, "/source")
+        source.objects.update({name: site.world.store.objects.pop(name) for name in originals})
         await eviction.release(cluster, FILESYSTEM, 1)
+        volume = pb.CreateVolumeRequest(path="/store", size=GiB, labels={VOLUME_LABEL: f"{FILESYSTEM}.1"})
+        await site.call(site.mds.namespace.CreateVolume, volume)
 
         async def move() -> None:
-            await stores.add(cluster, FILESYSTEM, "/target", {})
+            for process in site.world.object_servers.machines.values():
+                site.world.scheduler.later(0, process.start)
+            await retry(partial(stores.add, cluster, FILESYSTEM, location, {}))
             async with stores.administer(cluster, FILESYSTEM) as admin:
                 await admin.start_drain(0)
-                await admin.commit((await admin.load()).with_phase(0, StorePhase.MOVED))
+                await admin.commit((await admin.load()).with_phase(0, phase))
 
         await site.rescue_after(move)
-        target.objects.clear()
         await site.accept("/store")
-        Disk(site.process)  # The repair needs a temporary directory.
-        await marker_repair.repair_marker(cluster, FILESYSTEM)
         start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
+        await asyncio.sleep(20)
+        Disk(site.process)  # The check needs a temporary directory.
+        with pytest.raises(Unavailable, match="rebuild-store VOLUME --force --location"):
+            await fsck.run(cluster, FILESYSTEM)
+        (command,) = commands
+        await command(cluster)
         await site.until("the originals are deleted", lambda: not source.objects)
-        assert originals <= target.objects.keys()
+        report = await fsck.run(cluster, FILESYSTEM, read_data=True)
+        assert (report.objects, report.problems) == (len(originals), 0)
 
-    run(scenario, intact_metaservers=3)
+    location = f"curve://{SERVICE}"
+    commands: list[Any] = []
+    monkeypatch.setattr(object_store, "run_on_cluster", lambda _, work: commands.append(work) or repair.Report())
+    assert not CliRunner().invoke(app, ["fs", "rebuild-store", "/store", "--force", "--location", location]).exit_code
+    # Scanning a gibibyte of zeros would take too long in the simulation.
+    monkeypatch.setattr(repair, "_scan", AsyncMock(return_value=[]))
+    run(scenario, intact_metaservers=3, object_servers=True)
 
 
 @slow
-@pytest.mark.parametrize("repair", ["source rebuilt", "marker repaired"])
-def test_drain_deletes_no_original_whose_copy_is_missing_after_a_late_repair(repair: str) -> None:
+@pytest.mark.parametrize("action", ["source rebuilt", "marker repaired"])
+def test_drain_deletes_no_original_whose_copy_is_missing_after_a_late_repair(action: str) -> None:
     async def scenario(site: Rescuer) -> None:
         cluster = site.connection
         source = site.world.store
@@ -1280,17 +1305,15 @@ def test_drain_deletes_no_original_whose_copy_is_missing_after_a_late_repair(rep
         async with stores.administer(cluster, FILESYSTEM) as admin:
             await admin.start_drain(0)
         await site.rescue_after(partial(asyncio.sleep, 0))
-        unlisted = {min(originals): source.objects.pop(min(originals))} if repair == "source rebuilt" else {}
+        unlisted = {min(originals): source.objects.pop(min(originals))} if action == "source rebuilt" else {}
         start_worker(site, orphan_interval_seconds=0, compaction_threshold=100, idle_seconds=3600)
         await asyncio.sleep(20)
         async with stores.administer(cluster, FILESYSTEM) as admin:
             assert (await admin.load()).entries[0].phase is StorePhase.MOVED
-        if repair == "source rebuilt":
+        if action == "source rebuilt":
             source.objects.update(unlisted)
         else:
-            target.objects.clear()
-            Disk(site.process)  # The repair needs a temporary directory.
-            await marker_repair.repair_marker(cluster, FILESYSTEM)
+            target.objects = {MARKER_NAME: target.objects[MARKER_NAME]}
         await site.call(site.mds.topology.AcceptRescue, pb.Empty())
         await site.until("the originals are deleted", lambda: not source.objects)
         assert originals <= target.objects.keys(), "the only intact objects were deleted"

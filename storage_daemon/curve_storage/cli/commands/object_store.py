@@ -3,9 +3,6 @@
 The volume has an *index* of where each object is, and a *free map* of the unused space. Each file system also keeps a
 *marker* there, an object that identifies the store as its own. Without it, the server refuses that file system's
 requests, so a rebuild writes lost markers again.
-
-On that volume, the *index* says where each object is, and the *free map* says which space is unused. A *marker* is an
-object that identifies the file system to which a store belongs.
 """
 
 from __future__ import annotations
@@ -79,7 +76,7 @@ def rebuild_store(
     force: Annotated[bool, typer.Option("--force", help="Also replace an index that is consistent.")] = False,
     location: Annotated[
         str,
-        typer.Option(help="curve://HOST:PORT of this store. A file system with several needs it if a marker is lost."),
+        typer.Option(help="curve://HOST:PORT of this store. Give it to restore the marker of every file system there."),
     ] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
@@ -97,13 +94,14 @@ def rebuild_store(
 
     async def work(cluster: Cluster) -> Report:
         # The content of each file system's marker. It differs between its stores, so `location` says which this is.
-        # The content of each file system's marker, from which the rebuild rewrites lost ones.
         marks = await lifecycle.markers_on_object_servers(cluster, location)
         async with maintenance.open_exclusively(cluster, volume) as blocks:
             if not force and not (await repair.check(blocks, volume)).index_problems:
                 raise FailedPrecondition(
                     "the store's index is consistent", where=volume, todo="To rebuild it anyway, add --force"
                 )
-            return await repair.rebuild(blocks, volume, epoch=blocks.epoch, marks=marks, progress=progress)
+            return await repair.rebuild(
+                blocks, volume, epoch=blocks.epoch, marks=marks, mark_empty=bool(location), progress=progress
+            )
 
     _show(run_on_cluster(config, work), output)

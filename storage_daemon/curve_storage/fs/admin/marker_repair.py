@@ -1,8 +1,7 @@
 """Recreate the lost marker object of a store. This implements `curve fs repair-marker`.
 
 The *marker* names the file system to which a store belongs. Without it, mounts take the store for the wrong one. It is
-recreated only if the store demonstrably has this file system's data, judging by a sample of its objects, or if a
-rescue has emptied the target of a drain whose source is still there.
+recreated only if the store demonstrably has this file system's data, judging by a sample of its objects.
 """
 
 from __future__ import annotations
@@ -14,9 +13,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.fs.admin import fsck
 from curve_storage.fs.admin.lifecycle import admin_access
-from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.metadata import traversal
-from curve_storage.fs.protocol.store_table import StorePhase
 from curve_storage.objectstore.api import MARKER_NAME
 
 MAX_REPAIR_SAMPLES: Final = 16
@@ -39,29 +36,16 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
                 await store.get(MARKER_NAME, 0, 1)
                 await stores.check(store_id)
                 continue
-            # `history` is 0 until disks are lost. The worker then refills the target of a drain from its source.
-            if not (grant.filesystem.history and await _has_intact_source(stores, store_id)):
-                async with fsck.open_check(metadata, stores) as check:
-                    if not await has_matching_data(check, store_id):
-                        raise FailedPrecondition(
-                            f"cannot repair the marker of {name}: the store has no object that matches its checksums",
-                            where=store.where,
-                            todo="Check that this machine sees the right store",
-                        )
+            async with fsck.open_check(metadata, stores) as check:
+                if not await has_matching_data(check, store_id):
+                    raise FailedPrecondition(
+                        f"cannot repair the marker of {name}: the store has no object that matches its checksums",
+                        where=store.where,
+                        todo="Check that this machine sees the right store",
+                    )
             await store.put(MARKER_NAME, stores.marker(store_id))
             repaired = True
     return repaired
-
-
-async def _has_intact_source(stores: StoreSet, target_id: int) -> bool:
-    """Return whether a store is the target of a drain whose source still has its marker."""
-    for store_id, entry in enumerate(stores.table.entries):
-        if entry.phase is StorePhase.MOVED and stores.table.resolve(store_id) == target_id:
-            marker = stores.marker(store_id)
-            with suppress(NotFound):
-                if await stores.client(store_id).get(MARKER_NAME, 0, len(marker)) == marker:
-                    return True
-    return False
 
 
 async def has_matching_data(check: fsck.FilesystemCheck, store_id: int) -> bool:

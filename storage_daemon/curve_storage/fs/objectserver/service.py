@@ -390,5 +390,6 @@ async def _check_marker(store: ObjectStore) -> None:
             f"the object server does not find this file system in {store.where}",
             where=error.where,
             todo="Start the server on the disk or volume on which the file system was created, and check that it "
-            "is readable",
+            "is readable. If a rescue has lost its marker, run "
+            "`curve fs rebuild-store VOLUME --force --location curve://HOST:PORT`",
         ) from error

@@ -134,6 +134,7 @@ async def rebuild(
     *,
     epoch: int,
     marks: Mapping[int, bytes],
+    mark_empty: bool = False,
     progress: Callable[[int], None] = lambda scanned: None,
 ) -> Report:
     """Replace the index with one of all intact objects on the volume. An interrupted rebuild can be repeated.
@@ -142,6 +143,7 @@ async def rebuild(
         epoch: The caller's epoch as the volume's writer.
         marks: The content of each file system's marker object, by file system ID. A lost marker is rewritten if
             other objects of that file system remain.
+        mark_empty: Whether all file systems in `marks` are known to use this store, and get a marker in any case.
         progress: Receives the number of bytes scanned so far.
 
     Raises:
@@ -162,8 +164,9 @@ async def rebuild(
     report.damaged = sorted(set(report.damaged).difference(f"{each.namespace}/{each.name}" for each in copies))
     store = await VolumeObjectStore.rebuild(device, superblock, found, epoch)
     try:
-        unmarked = {each.namespace for each in found} - {each.namespace for each in found if each.name == MARKER_NAME}
-        for namespace in sorted(unmarked.intersection(marks)):
+        users = set(marks) if mark_empty else {each.namespace for each in found}.intersection(marks)
+        for namespace in sorted(users - {each.namespace for each in found if each.name == MARKER_NAME}):
+            await store.store_for(namespace).prepare()
             await store.store_for(namespace).put(MARKER_NAME, marks[namespace])
     finally:
         await store.close()
