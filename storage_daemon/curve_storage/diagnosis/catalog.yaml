@@ -305,7 +305,7 @@ data_rescued:
   link: replicas
   summary: Data was rescued from a minority of its replicas, and may lack its last writes.
   remedy: >-
-    Let the applications check their data, and run `curve fs fsck` on each file system, or restore a backup.
+    Let the applications check their data, and run `curve fs fsck --data` on each file system, or restore a backup.
     Then run `curve rescue --accept`. Until then, the trash is not purged, even if space runs out.
   runbook: CurveDataRescued
 data_lost:

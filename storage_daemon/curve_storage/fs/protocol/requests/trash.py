@@ -85,8 +85,8 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
     Attributes:
         disk_nearly_full: Whether a metaserver's disk is nearly full. The leader sets this.
-        history: The file system's `history`, which changes with each rescue, or 0 until that is accepted. A new value
-            restarts the retention time of all entries, because it may have ended during the wait.
+        history: The file system's `history`, which changes with each rescue. A new value restarts the retention time
+            of all entries, because it may have ended while the rescue awaited its acceptance.
     """
 
     disk_nearly_full: bool = False
