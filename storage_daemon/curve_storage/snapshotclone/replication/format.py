@@ -138,7 +138,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         key_in_use: The fingerprint of the key that encrypts this state. Both sites have it, if they share any.
         confirmation: What a primary with idle volumes sends instead of a new point. The standby acknowledges it by
             repeating it.
-        needs_full_copy: A standby's newest point may have lost writes in a rescue, so no changes can be applied to it.
+        needs_full_copy: The standby's copy of the newest common point may have lost writes in a rescue, so no changes
+            can be applied to it.
     """
 
     id: Id

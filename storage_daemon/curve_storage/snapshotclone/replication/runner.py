@@ -213,7 +213,7 @@ class Runner:
             | self.absences.find_left_out(self._base)
             | site_facts.describe_missing_keys(local),
             confirmation=self._describe_confirmation(),
-            needs_full_copy=site_facts.needs_full_copy(local),
+            needs_full_copy=site_facts.needs_full_copy(local, self._base),
         )
 
     def _describe_confirmation(self) -> Confirmation | None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from curve_storage.errors import FailedPrecondition
 from curve_storage.model.standby_content import AtPoint, PointId
-from curve_storage.snapshotclone.replication.volumes import LocalVolumes
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point
 
 
 def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
@@ -54,9 +54,14 @@ def is_at_newest_point(local: LocalVolumes) -> bool:
     return bool(local.points) and local.find_marked_point() == max(local.points)
 
 
-def needs_full_copy(local: LocalVolumes) -> bool:
-    """Return whether this is a standby whose newest point may have lost writes in a rescue of its copysets."""
-    snapshots = local.points[max(local.points)].snapshots.values() if local.points else ()
+def needs_full_copy(local: LocalVolumes, base: Point | None) -> bool:
+    """Return whether this is a standby whose points may have lost writes in a rescue of its copysets.
+
+    `base` is the newest point that both sites have, to which the next changes would be applied. A former primary also
+    has a later point, which it may have taken after the rescue.
+    """
+    point = base or (local.points[max(local.points)] if local.points else None)
+    snapshots = point.snapshots.values() if point else ()
     return local.record.settings.role == "standby" and any(each.predates_rescue for each in snapshots)
 
 
