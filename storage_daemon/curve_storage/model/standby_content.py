@@ -30,9 +30,14 @@ class Empty(msgspec.Struct, frozen=True, tag_field="kind", tag="empty"):
 
 
 class AtPoint(msgspec.Struct, frozen=True, tag_field="kind", tag="at_point"):
-    """The volume equals a recovery point."""
+    """The volume equals a recovery point.
+
+    A rescue sets `nonce`, because the volume may then lack writes of the point. It no longer equals `AtPoint(point)`,
+    so it is written again before anything relies on its content.
+    """
 
     point: PointId
+    nonce: str = ""
 
 
 class Receiving(msgspec.Struct, frozen=True, tag_field="kind", tag="receiving"):

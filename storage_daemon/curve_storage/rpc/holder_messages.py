@@ -76,9 +76,9 @@ def _encode_content(content: StandbyContent) -> pb.StandbyContent:
     match content:
         case Empty():
             return pb.StandbyContent(kind=pb.CONTENT_KIND_EMPTY)
-        case AtPoint(point):
+        case AtPoint(point, nonce):
             point_id = pb.PointId(number=point.number, author=point.author, nonce=point.nonce)
-            return pb.StandbyContent(kind=pb.CONTENT_KIND_AT_POINT, point=point_id)
+            return pb.StandbyContent(kind=pb.CONTENT_KIND_AT_POINT, point=point_id, nonce=nonce)
         case Receiving(offer, offset, nonce):
             return pb.StandbyContent(kind=pb.CONTENT_KIND_RECEIVING, offer=offer, offset=offset, nonce=nonce)
         case Reverting(nonce):
@@ -133,7 +133,7 @@ def _build_content(message: pb.StandbyContent) -> StandbyContent:
         case pb.CONTENT_KIND_EMPTY:
             return Empty()
         case pb.CONTENT_KIND_AT_POINT:
-            return AtPoint(PointId(message.point.number, message.point.author, message.point.nonce))
+            return AtPoint(PointId(message.point.number, message.point.author, message.point.nonce), message.nonce)
         case pb.CONTENT_KIND_RECEIVING:
             return Receiving(message.offer, message.offset, message.nonce)
         case pb.CONTENT_KIND_REVERTING:

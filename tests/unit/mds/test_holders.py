@@ -39,6 +39,7 @@ CALL: Any = SimpleNamespace(time_remaining=lambda: 5.0)
 CONTENTS: list[StandbyContent] = [
     Empty(),
     AtPoint(PointId(7, "0123456789abcdef", "0a1b2c3d")),
+    AtPoint(PointId(7, "0123456789abcdef", "0a1b2c3d"), "00000009"),
     Receiving("fedcba9876543210", 1 << 40, "0a1b2c3d"),
     Reverting("0a1b2c3d"),
 ]

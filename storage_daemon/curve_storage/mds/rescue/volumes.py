@@ -30,7 +30,7 @@ from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import ReplicationHolder
-from curve_storage.model.standby_content import Receiving, Reverting
+from curve_storage.model.standby_content import AtPoint, Reverting
 from curve_storage.wire.messages import MessageType
 
 _CONCURRENT_VOLUMES = 32
@@ -50,9 +50,12 @@ def _with_clients_fenced(entry: EntryRecord, epoch: int) -> EntryRecord:
     """Return a volume that is still attached, with an epoch at which no existing client can open it again."""
     for node in entry.shared:
         entry = sharing.with_fenced_node(entry, node, epoch)
-    # A standby volume must not continue a transfer from its recorded offset, because it may lack the data before it.
-    if isinstance(entry.holder, ReplicationHolder) and isinstance(entry.holder.content, Receiving):
-        entry = replace(entry, holder=replace(entry.holder, content=Reverting(f"{epoch:08x}")))
+    # A standby volume may no longer contain what its holder says, so no transfer may continue from that or skip it. The
+    # point is kept, because it also shows that a demotion was interrupted before it had taken its snapshots.
+    if isinstance(holder := entry.holder, ReplicationHolder):
+        nonce = f"{epoch:08x}"
+        content = AtPoint(holder.content.point, nonce) if isinstance(holder.content, AtPoint) else Reverting(nonce)
+        entry = replace(entry, holder=replace(holder, content=content))
     hosts = entry.hosts if entry.shared else ()
     return replace(entry, epoch=epoch, generation=0, hosts=hosts, attach_epoch=0)
 

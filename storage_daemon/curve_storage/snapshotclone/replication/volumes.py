@@ -183,9 +183,9 @@ class LocalVolumes:
 
     def find_marked_point(self) -> PointId | None:
         """Return the point with which all active volumes are marked, if there is one."""
-        contents = {self.content(each) for each in self.record.active.values()}
-        content = contents.pop() if len(contents) == 1 else None
-        return content.point if isinstance(content, AtPoint) else None
+        contents = map(self.content, self.record.active.values())
+        points = {each.point if isinstance(each, AtPoint) else None for each in contents}
+        return points.pop() if len(points) == 1 else None
 
     async def label_lost(self, member: Member, lost: LostRanges) -> None:
         """Mark a volume as having zeros in place of lost blocks, if there are any."""
