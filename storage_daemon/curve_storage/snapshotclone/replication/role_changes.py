@@ -78,6 +78,9 @@ def _promote_by_force(site: Site, peer: State | None) -> Action:
 
 def _promote_without_loss(site: Site, peer: State | None) -> Action | None:
     head = site.state.head
+    # After a rescue, the head may lack writes. The other site then sends its final point again.
+    if site.state.needs_full_copy:
+        return None
     return _promote(site, peer, head) if head and peer and _is_final(head, peer) else None
 
 
@@ -107,7 +110,8 @@ def _needs_higher_number(site: Site, peer: State | None) -> bool:
 
     For example, both sites were primary and were demoted at once, the peer by force. The peer has preserved its head,
     number 9, and should now receive this site's head, number 7. But it accepts only numbers above 9. Another demotion
-    takes point 10, which has the same content as point 7.
+    takes point 10, which has the same content as point 7. The same applies if the peer has received the final point,
+    but may have lost writes of it in a rescue.
     """
     head = site.state.head
     if head is None or peer is None:
@@ -115,5 +119,7 @@ def _needs_higher_number(site: Site, peer: State | None) -> bool:
     peer_has_given_up_its_head = peer.role == "standby" and peer.head in peer.preserved
     peer_lacks_head = find_unsafe_point(site, peer) == head
     peer_refuses_number = not is_newer(head, peer)
+    is_refused = peer_has_given_up_its_head and peer_lacks_head and peer_refuses_number
+    is_damaged = peer.needs_full_copy and peer.head == head and head.author == site.state.id
     # The new point equals the head only if the volumes still do.
-    return peer_has_given_up_its_head and peer_lacks_head and peer_refuses_number and site.is_at_head
+    return (is_refused or is_damaged) and site.is_at_head

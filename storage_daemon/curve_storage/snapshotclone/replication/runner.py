@@ -421,7 +421,7 @@ class Runner:
         """Confirm the newest point if both sites have it and a new one would equal it. Return whether that is so."""
         head = max(self.local.points, default=None)
         peer = self.peer
-        if head is None or peer is None or peer.head != head or peer.incomplete:
+        if head is None or peer is None or peer.head != head or peer.incomplete or peer.needs_full_copy:
             return False
         if not self._idle_watch.is_current(head, reading):
             return False
