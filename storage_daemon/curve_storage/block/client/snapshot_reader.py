@@ -46,7 +46,6 @@ CONCURRENT_SEGMENTS = 16
 """The number of segments whose blocks are listed at once. Each takes a round trip, even if nothing has changed."""
 _READ_SIZE = MiB
 _CONCURRENT_READS = 4
-_ALL_BLOCKS = (1 << CHUNK_SIZE // BLOCK_SIZE) - 1
 _OPERATION_NAMES: dict[int, str] = {MessageType.CHUNK_READ: "read", MessageType.CHANGED_BLOCKS: "comparison"}
 
 
@@ -310,8 +309,8 @@ class SnapshotReader:
             return await self._query(segment)
         if base.snapshot.predates_rescue:
             # The caller's copy of the base may have writes that the copysets have lost, and so no longer know of.
-            present = await self._query(segment)
-            return [replace(each, bitmap=_ALL_BLOCKS, discarded=_ALL_BLOCKS & ~each.bitmap) for each in present]
+            present = [(each, self._blocks_in_volume(each.index)) for each in await self._query(segment)]
+            return [replace(each, bitmap=blocks, discarded=blocks & ~each.bitmap) for each, blocks in present]
         chunks = self._chunks_of(segment)
         earlier = base._chunks_of(segment)
         if [group for group, _ in chunks] == [group for group, _ in earlier]:
@@ -355,6 +354,11 @@ class SnapshotReader:
             found |= {each.chunk: each for each in msgspec.msgpack.decode(reply, type=list[ChunkChanges])}
         return found
 
+    def _blocks_in_volume(self, index: int) -> int:
+        """Return the bitmap of the blocks of the chunk at `index` that lie before the end of the snapshot."""
+        count = min(max(0, self.size - index * CHUNK_SIZE), CHUNK_SIZE) // BLOCK_SIZE
+        return (1 << count) - 1
+
     def _describe(self, segment: int, found: dict[int, ChunkChanges]) -> list[ChunkChange]:
         """Convert the reports about a segment's chunks, in the order of their positions."""
         changes = []
@@ -364,8 +368,7 @@ class SnapshotReader:
                 # it from having the version of the chunk at its index before the segment was allocated or replaced.
                 version = max(self._segments[segment].born, each.version)
                 # A chunkserver does not know where the volume ends, and may report the whole chunk as changed.
-                blocks = min(max(0, self.snapshot.size - index * CHUNK_SIZE), CHUNK_SIZE) // BLOCK_SIZE
-                changed = int.from_bytes(each.changed, "little") & ((1 << blocks) - 1)
+                changed = int.from_bytes(each.changed, "little") & self._blocks_in_volume(index)
                 discarded = changed & ~int.from_bytes(each.allocated, "little")
                 changes.append(ChunkChange(index, version, changed, chunk, each.stamp, discarded, each.tags))
         return changes
