@@ -378,15 +378,18 @@ class Runner:
                 self._schedule.note_taken(began)
             case actions.Send():
                 self.exchange.check_read()
-                if self.peer and self.peer.points:
-                    site_facts.check_rescue_accepted(local)
+                self._check_rescue_accepted()
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
                 self.transfer = sender = Sender(local, self.bucket, self._transfer_state, self._note_progress)
                 # `repaired` is set if the last upload answered a report of damage. After a second report, the sender
                 # distrusts the volume's remaining objects too.
                 was_repaired = bool(self.exchange.uploaded and self.exchange.uploaded.repaired)
-                self.exchange.uploaded = await sender.send(action, was_repaired=was_repaired)
+                offer = await sender.send(action, was_repaired=was_repaired)
+                # An upload waits during an outage, so it may have read its remainder from the survivor of a rescue.
+                await local.observe()
+                self._check_rescue_accepted()
+                self.exchange.uploaded = offer
             case actions.Publish(state):
                 await self.exchange.publish(state)
             case actions.Receive(offer):
@@ -416,6 +419,10 @@ class Runner:
                 await local.context.site_keys.note(local.name, None)
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
+
+    def _check_rescue_accepted(self) -> None:
+        if self.peer and self.peer.points:
+            site_facts.check_rescue_accepted(self.local)
 
     def _confirm_if_idle(self, reading: Reading) -> bool:
         """Confirm the newest point if both sites have it and a new one would equal it. Return whether that is so."""
