@@ -154,6 +154,13 @@ class SnapshotReader:
             self._calls.fail_all(self._gone())
             raise
 
+    async def describe_again(self) -> pb.Snapshot:
+        """Return the snapshot as the MDS describes it now, or raise SnapshotGone."""
+        try:
+            return (await self._reopen(with_key=False, timeout=self._timeout)).snapshot
+        except NotFound as error:
+            raise self._gone() from error
+
     async def _reopen(self, *, with_key: bool, timeout: float | None = None) -> pb.OpenReply:
         ref = _ref(self.snapshot.volume_id, self.snapshot.sn)
         # With an offset at the end, the reply lists no segments.

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import SnapshotReader
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
@@ -51,6 +51,15 @@ log = logs.get("snapshotclone")
 
 class TurnEnded(Exception):
     """A backup must free its upload slot and its memory, and continue from its checkpoint in its next turn."""
+
+
+def _check_not_rescued(snapshot: snapshots_pb2.Snapshot, where: str) -> None:
+    if snapshot.predates_rescue:
+        raise FailedPrecondition(
+            "cannot finish reading the snapshot: it may have lost writes in a rescue since the task began",
+            where=where,
+            todo="Check the volume, and then start a new backup or copy",
+        )
 
 
 class TaskRun:
@@ -253,7 +262,17 @@ class TaskRun:
             await reader.find_suspect_packs()
         return reader
 
-    async def open_snapshot(self) -> aclosing[SnapshotReader]:
+    @asynccontextmanager
+    async def open_snapshot(self) -> AsyncIterator[SnapshotReader]:
+        """Open the task's snapshot. Raise FailedPrecondition if a rescue has affected it before it is closed."""
         source = self.task.source
         reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=source.volume_id), sn=source.sn)
-        return aclosing(await SnapshotReader.open(self.context.cluster, reference, timeout=IO_TIMEOUT_SECONDS))
+        reader = await SnapshotReader.open(self.context.cluster, reference, timeout=IO_TIMEOUT_SECONDS)
+        async with aclosing(reader):
+            # A user may choose a snapshot from before a rescue, but the task's own one must be what the volume was.
+            is_chosen = reader.snapshot.predates_rescue and not self.task.temporary_snapshot
+            if not is_chosen:
+                _check_not_rescued(reader.snapshot, reader.where)
+            yield reader
+            if not is_chosen:
+                _check_not_rescued(await reader.describe_again(), reader.where)

@@ -42,7 +42,7 @@ VolumePiece = SourcePiece[int]
 
 async def add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Pass the written parts of the task's volume snapshot to the uploader, which adds them to the backup."""
-    async with await run.open_snapshot() as reader:
+    async with run.open_snapshot() as reader:
         chunks = [chunk async for chunk in reader.estimate_chunks()]
         sizes = [data_bytes(chunk) async for chunk in cooperatively(chunks)]
         await run.save(done_bytes=0, total_bytes=sum(sizes))

@@ -108,7 +108,7 @@ async def create(run: TaskRun) -> None:
 
 async def fill_from_snapshot(run: TaskRun) -> None:
     """Write the data of the task's snapshot to the staged volume."""
-    async with await run.open_snapshot() as reader:
+    async with run.open_snapshot() as reader:
         chunks = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
         sizes = {index: data_bytes(chunk) for index, chunk in chunks.items()}
         async with _open_staged(run) as volume:
