@@ -26,6 +26,7 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
+from curve_storage.mds.volumes.attachment import check_repaired
 from curve_storage.model.holder import ReplicationHolder, describe_holder
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
@@ -180,6 +181,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         snapshot = _find(term, request.snapshot)
         mds = term.context
         restore_findings.check_nothing_missing(mds.tables, "read the snapshot")
+        check_repaired(mds.tables, mds.tables.entries[snapshot.volume])
         segments = mds.tables.segments_at(snapshot.volume, snapshot.sn)
         indices = sorted(index for index in segments if index >= request.offset // SEGMENT_SIZE)
         expires = mds.clock.wall() + mds.config.token_ttl

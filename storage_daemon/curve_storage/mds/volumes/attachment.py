@@ -28,6 +28,7 @@ from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgum
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord, SharedAttachment
+from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
@@ -100,6 +101,16 @@ def _check_may_take(previous: Holder | None, *, force: bool, from_holder: Holder
             f"cannot take the volume over: it is no longer attached to {describe_holder(from_holder)}",
             where=where,
             todo="Retry",
+        )
+
+
+def check_repaired(tables: Tables, entry: EntryRecord) -> None:
+    """Raise Unavailable while the survivor of a rescue may lack a volume's chunks, which would read as zeros."""
+    if entry.needs_repair:
+        raise Unavailable(
+            "cannot use the volume yet: a rescue of its copysets has not finished",
+            where=tables.path(entry),
+            todo="Retry. If this lasts, see `curve rescue`",
         )
 
 
@@ -262,12 +273,7 @@ class Attachments:
         Success is recorded in `fenced_epoch`, and the updated volume is returned. The caller must hold the volume's
         lock.
         """
-        if entry.needs_repair:
-            raise Unavailable(
-                "cannot use the volume yet: a rescue of its copysets has not finished",
-                where=self._context.tables.path(entry),
-                todo="Retry. If this lasts, see `curve rescue`",
-            )
+        check_repaired(self._context.tables, entry)
         if entry.fenced_epoch >= entry.epoch:
             return entry
         copysets = sorted(self._context.tables.segments_of(entry.id).copysets())
