@@ -1,0 +1,154 @@
+"""Test replication across a rescue at either site, in which the survivor has missed writes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.errors import Unavailable
+from curve_storage.mds.state.records import EPOCH_JUMP
+from curve_storage.model.standby_content import AtPoint
+from curve_storage.proto import mds_pb2
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.snapshotclone.replication import blocks
+from curve_storage.snapshotclone.replication.format import Changes
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes
+from curve_storage.units import GiB, MiB
+from tests.simulation.cluster.two_sites import NAME, Site, sites
+from tests.simulation.scenarios.test_replication import FIRST, SECOND, heal, replicating, write_at_once
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
+
+
+def stop_survivor(site: Site) -> None:
+    """Stop the disk that `rescue` continues from, so that it misses what follows."""
+    site.sleep(1)
+    site.world.kill(site.world.chunkservers[0].process, power=True)
+
+
+def rescue(site: Site) -> None:
+    """Erase the other two disks, start the survivor, and wait until the pool is rescued."""
+    survivor, *others = site.world.chunkservers
+    for machine in others:
+        site.world.kill(machine.process, power=True)
+    site.sleep(4)
+    for machine in others:
+        machine.format()
+    for machine in (survivor, *others):
+        machine.process.start()
+    site.sleep(3)
+    site.call(site.admin.mds.topology.Rescue, mds_pb2.RescueRequest(disks=[each.process.name for each in others]))
+    site.until(lambda: all(each.epoch > EPOCH_JUMP and not each.rescue for each in site.admin.tables.copysets.values()))
+
+
+def accept(site: Site) -> None:
+    site.call(site.admin.mds.topology.AcceptRescue, mds_pb2.Empty())
+
+
+def get_local(site: Site) -> LocalVolumes:
+    return site.service.manager._runners[NAME].local
+
+
+def expect_next_point(standby: Site, contents: dict[str, str]) -> None:
+    """Check the contents of the first point that the standby takes from now on."""
+    last = standby.status().last_point.snapshot
+    standby.until(lambda: standby.status().last_point.snapshot != last)
+    assert standby.read_point() == contents
+
+
+def test_rescued_primary_gets_its_lost_writes_back_after_a_failover() -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(a)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        rescue(a)
+        assert a.read() == FIRST
+        b.promote(force=True)
+        a.demote(force=True)
+        a.until(lambda: b.status().last_point.snapshot == a.status().last_point.snapshot and not a.status().message)
+        b.demote()
+        a.promote()
+        assert a.read() == SECOND
+
+
+def test_rescued_standby_receives_a_volume_again_that_it_had_finished() -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        log = next(uid for uid, each in get_local(a).record.active.items() if each.key == "log")
+
+        async def withhold_log(name: str) -> None:
+            if log in name:
+                await asyncio.sleep(5)
+                raise Unavailable("the object is withheld")
+
+        stop_survivor(b)
+        b.store.on_get = withhold_log
+        write_at_once(a, SECOND)
+        local = get_local(b)
+        data = next(each for each in local.record.members if each.key == "data")
+        b.until(lambda: isinstance(content := local.content(data), AtPoint) and content.point not in local.points)
+        rescue(b)
+        heal(b)
+        expect_next_point(b, SECOND)
+
+
+def test_idle_primary_does_not_confirm_a_point_that_the_standby_has_lost() -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(b)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        b.sleep(15)
+        rescue(b)
+        b.sleep(60)
+        assert b.status().age_seconds < 10
+        assert b.read_point() == SECOND
+
+
+def test_planned_move_does_not_continue_from_a_final_point_that_a_rescue_has_damaged() -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        stop_survivor(b)
+        a.write(**SECOND)
+        a.demote()
+        rescue(b)
+        accept(b)
+        b.promote()
+        assert b.read() == SECOND
+
+
+def test_upload_that_a_rescue_interrupts_does_not_reach_the_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        waiting: list[blocks.Batch] = []
+        is_rescued = False
+        read = blocks.read
+
+        async def read_after_rescue(reader: SnapshotReader, batch: blocks.Batch) -> Changes:
+            waiting.append(batch)
+            while not is_rescued:
+                await asyncio.sleep(0.5)
+            return await read(reader, batch)
+
+        stop_survivor(a)
+        monkeypatch.setattr(blocks, "read", read_after_rescue)
+        write_at_once(a, SECOND)
+        a.until(lambda: len(waiting) == 2)
+        last = b.status().last_point.snapshot
+        rescue(a)
+        is_rescued = True
+        a.sleep(40)
+        assert b.status().last_point.snapshot == last
+        assert "curve rescue --accept" in a.status().message
+
+
+def test_rescued_primary_sends_a_volume_that_ends_inside_a_segment() -> None:
+    with sites(chunkservers=3) as (a, b):
+        a.call(a.admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/data", size=GiB + 100 * MiB))
+        a.do(a.admin.write("/data", "aaaa"))
+        b.apply(pb.ROLE_STANDBY, interval_seconds=2)
+        a.apply(pb.ROLE_PRIMARY, "data", interval_seconds=2)
+        b.wait_for_point(data="aaaa")
+        stop_survivor(a)
+        rescue(a)
+        accept(a)
+        a.write(data="b...")
+        b.until(lambda: b.read_point() == {"data": "baaa"}, 60, 2)
