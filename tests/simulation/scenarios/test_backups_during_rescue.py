@@ -12,6 +12,7 @@ from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.snapshotclone.state.tasks import TargetVolume
 from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.scenarios.test_encryption import replace_key
 from tests.simulation.scenarios.test_rescue import Rescuer, run
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
@@ -116,5 +117,18 @@ def test_running_restore_repeats_what_the_survivor_has_missed(instant: bool, mon
         gate.opened.set()
         await service.finish(tasks[0].id)
         await site.expect({"/restored": "abcd"})
+
+    run(scenario)
+
+
+def test_key_rotation_that_the_survivor_has_missed_outlasts_a_restore_of_the_metadata() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await site.clone("/v", "/twin")
+        metadata = site.back_up_metadata()
+        await site.rescue_after(lambda: replace_key(site))
+        await site.accept("/v")
+        await site.restore_metadata(metadata)
+        await site.expect({"/v": "abcd", "/twin": "abcd"})
 
     run(scenario)
