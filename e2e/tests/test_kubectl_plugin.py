@@ -48,7 +48,7 @@ def test_every_command_works_on_a_running_cluster(plugin: Plugin, box: KubeClust
     check_forwarding(plugin, guides, node, tmp_path)
     check_bundle(box, guides, node, tmp_path)
     result = plugin.data("bench", "--class", CLASS, "--seconds=0.2", "--mebibytes=4")
-    assert len(result["jobs"]) == 6 and result["disk_sync_seconds"]
+    assert len(result["jobs"]) == 7 and result["disk_sync_seconds"]
     temporary = "--selector=app.kubernetes.io/name in (curve-bench, curve-preflight)"
     box.wait("temporary pods gone", lambda: not box.get("pods", "-A", temporary)["items"], 120)
 

@@ -218,18 +218,22 @@ def show_protection(
 def run_bench(
     context: typer.Context,
     storage_class: Annotated[str, typer.Option("--class", help="The StorageClass to measure.")] = "curve-block",
-    seconds: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds for each of the six jobs.")] = 5.0,
+    seconds: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds for each of the seven jobs.")] = 5.0,
     mebibytes: Annotated[int, typer.Option(min=1, max=768, help="Size of the test file in MiB.")] = 256,
     image: ImageOption = "",
     pull_secret: PullSecretOption = None,
     timeout: StartOption = _START_SECONDS,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Measure latency and throughput with a temporary PVC of 1 GiB. This slows down other PVCs while it runs."""
+    """Measure any StorageClass with a temporary PVC of 1 GiB, and report the results, the versions and the hardware.
+
+    This slows down other PVCs while it runs.
+    """
     user: Kubectl = context.obj.for_claims()
-    spec = bench.pod_spec(user, probe_pod.base_spec(context.obj, image, pull_secret or ()), storage_class)
+    base = probe_pod.base_spec(context.obj, image, pull_secret or ())
     collector = Collector(context.obj)
-    diagnosis.show_result(bench.run(user, collector, spec, mebibytes, seconds, timeout), bench.render, output)
+    report = bench.run(user, collector, base, storage_class, mebibytes=mebibytes, seconds=seconds, timeout=timeout)
+    diagnosis.show_result(report, bench.render, output)
 
 
 @app.command("support-bundle")

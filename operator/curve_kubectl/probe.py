@@ -11,16 +11,22 @@ import json
 import mmap
 import os
 import random
+import re
 import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 MARKER_VOLUME = "curve-preflight"
 """The name of the pod's tmpfs volume. Its mount on the host reveals the kubelet's directory and its propagation."""
+
+_Request = Callable[[mmap.mmap, int], None]
+"""Makes one request with a buffer and an offset."""
 
 _MIB = 1 << 20
 JOBS = (
@@ -32,6 +38,8 @@ JOBS = (
     ("1 MiB synced sequential write", True, _MIB, 4),
     ("1 MiB sequential read", False, _MIB, 4),
 )
+_MAX_FILES = 5000
+"""The number of small files after which their job ends early, so that fast storage does not run out of inodes."""
 
 
 def find_kubelet_directory(mountinfo: str) -> tuple[str, bool]:
@@ -70,7 +78,8 @@ def inspect_node(directory: str) -> dict[str, Any]:
     }
     try:
         with tempfile.TemporaryFile(dir=existing) as file:
-            return {**facts, "sync_seconds": _measure(file.fileno(), _MIB, 0.5, True, 4096, 1)["median_seconds"]}
+            writes = _measure(partial(_write, file.fileno()), _MIB, 0.5, 4096, 1)
+            return {**facts, "sync_seconds": writes["median_seconds"]}
     except OSError as error:
         return {**facts, "write_error": f"cannot write to {existing}: {error.strerror}"}
 
@@ -84,22 +93,59 @@ def _try_to_open(device: str) -> str:
     return ""
 
 
-def benchmark(directory: str, mebibytes: int, seconds: float) -> list[dict[str, Any]]:
-    """Run each read and write benchmark for `seconds` on a new file with direct I/O, and return the results."""
-    descriptor = os.open(f"{directory}/bench", os.O_CREAT | os.O_RDWR | os.O_DIRECT)
+def benchmark(directory: str, mebibytes: int, seconds: float) -> dict[str, Any]:
+    """Run each job for `seconds` in `directory`, and return the fields of `bench.Measurement`."""
     try:
-        # Reads of a hole would not reach a disk.
-        buffer = _aligned_buffer(_MIB)
-        for _ in range(mebibytes):
-            os.write(descriptor, buffer)
-        os.fsync(descriptor)
+        with tempfile.TemporaryDirectory(dir=directory) as scratch:
+            jobs = [*_measure_large_file(scratch, mebibytes, seconds), _measure_small_files(scratch, seconds)]
+    except OSError as error:
+        sys.exit(f"cannot measure the volume with direct I/O: {error.strerror}")
+    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return {"cpu_model": model[1] if model else "", "jobs": jobs}
+
+
+def _measure_large_file(directory: str, mebibytes: int, seconds: float) -> list[dict[str, Any]]:
+    size = mebibytes * _MIB
+    with open(f"{directory}/large", "xb+", 0, opener=lambda path, flags: os.open(path, flags | os.O_DIRECT)) as file:
+        # Reads of a hole would not reach a disk, and equal blocks could be deduplicated.
+        for index in range(mebibytes):
+            os.pwritev(file.fileno(), [_aligned_buffer(_MIB)], index * _MIB)
+        os.fsync(file.fileno())
         return [
-            {"job": name, "depth": depth, **_measure(descriptor, mebibytes * _MIB, seconds, writes, block, depth)}
+            _run_job(name, partial(_write if writes else _read, file.fileno()), size, seconds, block, depth)
             for name, writes, block, depth in JOBS
         ]
-    finally:
-        os.close(descriptor)
-        os.unlink(f"{directory}/bench")
+
+
+def _measure_small_files(directory: str, seconds: float) -> dict[str, Any]:
+    names = itertools.count()
+
+    def create(buffer: mmap.mmap, _offset: int) -> None:
+        with open(f"{directory}/{next(names)}", "xb", 0) as file:
+            file.write(buffer)
+            os.fsync(file.fileno())
+
+    return _run_job("4 KiB synced file creation", create, _MIB, seconds, 4096, 1, limit=_MAX_FILES)
+
+
+def _run_job(
+    name: str, request: _Request, size: int, seconds: float, block: int, depth: int, limit: int = sys.maxsize
+) -> dict[str, Any]:
+    """Return the fields of `bench.Job`."""
+    # Python's threads share one core, and the pod may have a CPU limit. Reading /dev/zero shows what that allows.
+    with open("/dev/zero", "rb", 0) as zero:
+        unloaded = _measure(partial(_read, zero.fileno()), size, min(seconds, 0.5), block, depth)
+    result = _measure(request, size, seconds, block, depth, limit)
+    return {"job": name, "depth": depth, "max_iops": unloaded["iops"], **result}
+
+
+def _read(descriptor: int, buffer: mmap.mmap, offset: int) -> None:
+    os.preadv(descriptor, [buffer], offset)
+
+
+def _write(descriptor: int, buffer: mmap.mmap, offset: int) -> None:
+    os.pwritev(descriptor, [buffer], offset)
+    os.fdatasync(descriptor)
 
 
 def _aligned_buffer(size: int) -> mmap.mmap:
@@ -108,28 +154,26 @@ def _aligned_buffer(size: int) -> mmap.mmap:
     return buffer
 
 
-def _measure(descriptor: int, size: int, seconds: float, writes: bool, block: int, depth: int) -> dict[str, float]:
-    """Time `depth` threads that read or write `block` bytes at a time: in order for 1 MiB, otherwise at random."""
+def _measure(
+    request: _Request, size: int, seconds: float, block: int, depth: int, limit: int = sys.maxsize
+) -> dict[str, float]:
+    """Time `depth` threads that each make up to `limit` requests of `block` bytes: in order for 1 MiB, or at random."""
     blocks = size // block
     sequence = itertools.count()
 
     def work(buffer: mmap.mmap) -> list[float]:
         latencies: list[float] = []
-        while (before := time.monotonic()) < start + seconds or not latencies:
-            offset = block * (next(sequence) % blocks if block == _MIB else random.randrange(blocks))
-            if writes:
-                os.pwritev(descriptor, [buffer], offset)
-                os.fdatasync(descriptor)
-            else:
-                os.preadv(descriptor, [buffer], offset)
+        while len(latencies) < limit and ((before := time.monotonic()) < start + seconds or not latencies):
+            request(buffer, block * (next(sequence) % blocks if block == _MIB else random.randrange(blocks)))
             latencies.append(time.monotonic() - before)
         return latencies
 
     buffers = [_aligned_buffer(block) for _ in range(depth)]
     start = time.monotonic()
     with ThreadPoolExecutor(depth) as pool:
-        latencies = sorted(itertools.chain.from_iterable(pool.map(work, buffers)))
+        latencies = list(itertools.chain.from_iterable(pool.map(work, buffers)))
     iops = len(latencies) / (time.monotonic() - start)
+    latencies.sort()
     return {
         "iops": iops,
         "bytes_per_second": iops * block,

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kubectl import probe
 from curve_kubectl.client import Kubectl
 from curve_kubectl.processes import Container
@@ -65,6 +66,10 @@ def create(kubectl: Kubectl, purpose: str, specs: Sequence[dict[str, Any]]) -> I
             metadata = {"name": name, "labels": labels}
             kubectl.create({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
         yield list(pods)
+    except KeyboardInterrupt:
+        # The terminal sends its signal to the proxy too, which may still appear to run. The deletion starts a new one.
+        kubectl.stop_proxy()
+        raise
     finally:
         for name in attempted:
             kubectl.delete(Pod, name)
@@ -77,12 +82,32 @@ def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> Pod:
         if pod.status.phase == "Running":
             return pod
         if pod.status.phase == "Failed" or time.monotonic() >= deadline:
-            warnings = kubectl.list_events({"type": "Warning", "involvedObject.name": name})
-            cause = "; ".join(each.message for each in warnings) or inventory.find_problem(pod)
-            raise DeadlineExceeded(
-                f"the pod {name} did not start: {cause}", todo="Check the image and the node, or raise --timeout"
-            )
+            raise _explain_wait(kubectl, pod)
         time.sleep(1)
+
+
+def _explain_wait(kubectl: Kubectl, pod: Pod) -> DeadlineExceeded:
+    """Return the error for a pod that has not started."""
+    # The pod's own events say only that a PVC is not bound, and not why.
+    for name in pod.claim_names:
+        claim = kubectl.get(PersistentVolumeClaim, name)
+        if claim is None or claim.status.phase == "Bound":
+            continue
+        events = kubectl.list_events({"involvedObject.name": name})
+        failures = [each for each in events if each.type == "Warning"]
+        # A provisioner that is not running reports no failure. With neither kind of event, the PVC waits for the pod.
+        requests = [each for each in events if each.reason == "ExternalProvisioning"]
+        if causes := failures or requests:
+            return DeadlineExceeded(
+                f"the pod {pod.name} did not start, because its PVC is not bound: {causes[-1].message}",
+                todo="Check the StorageClass and its provisioner, or raise --timeout",
+            )
+    warnings = kubectl.list_events({"type": "Warning", "involvedObject.name": pod.name})
+    cause = "; ".join(each.message for each in warnings) or inventory.find_problem(pod) or "no event gives a reason"
+    return DeadlineExceeded(
+        f"the pod {pod.name} did not start: {cause}",
+        todo="Check the image, the node and the namespace's quotas, or raise --timeout",
+    )
 
 
 def call(kubectl: Kubectl, name: str, function: Callable[..., Any], timeout: float, **arguments: Any) -> Any:

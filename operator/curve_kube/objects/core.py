@@ -37,6 +37,9 @@ class NodeInfo(Record, frozen=True):
     """The software of a node."""
 
     kernel_version: str = ""
+    kubelet_version: str = ""
+    os_image: str = ""
+    architecture: str = ""
 
 
 class NodeStatus(Record, frozen=True):
@@ -45,6 +48,7 @@ class NodeStatus(Record, frozen=True):
     conditions: tuple[Condition, ...] = ()
     node_info: NodeInfo = field(default_factory=NodeInfo)
     volumes_in_use: tuple[str, ...] = ()
+    capacity: dict[str, str] = {}
     allocatable: dict[str, str] = {}
 
 

@@ -80,7 +80,7 @@ COMMANDS = {
 OTHER_LINES = ["volume list", "--on-node=text volume list", "doctor --from=bundle.tar.gz"]
 WITH_DATA = ["doctor --from=bundle.tar.gz", "replication status"]
 """Command lines that also run with JSON and YAML output."""
-SHOWING_TEXT = ("status", "preflight", "doctor", "explain pvc/text", "restore", "replication", "volume")
+SHOWING_TEXT = ("status", "preflight", "doctor", "explain pvc/text", "bench", "restore", "replication", "volume")
 """Commands that must print hostile text, which shows that it has reached them."""
 
 RUN_ALL = """
@@ -282,8 +282,9 @@ def write_answers(directory: Path) -> None:
         trash += [row, row | {"labels": usable}]
     node = {key: TEXT for key in ("kernel", "fuse_error", "loop_error", "kubelet_directory", "write_error")}
     node |= {"is_shared": True, "is_selinux_enforcing": False, "free_bytes": 1, "total_bytes": 1}
-    job = {key: 1 for key in ("depth", "iops", "bytes_per_second", "median_seconds", "p99_seconds")} | {"job": TEXT}
-    answers = {"state": msgspec.to_builtins(state), "backups": backups, "trash": trash, "node": node, "jobs": [job]}
+    job = dict.fromkeys(("depth", "iops", "max_iops", "bytes_per_second", "median_seconds", "p99_seconds"), 1)
+    answers = {"state": msgspec.to_builtins(state), "backups": backups, "trash": trash, "node": node}
+    answers["jobs"] = {"cpu_model": TEXT, "jobs": [job | {"job": TEXT}]}
     answers["status"] = {"cluster_id": "cluster", "backups": {"store": TEXT}}
     answers["filesystems"] = [{"name": value, "status": "ready"} for value in values]
     answers["rescue"] = {"filesystems": answers["filesystems"]}

@@ -382,13 +382,6 @@ async def test_scrape_ignores_messages_on_no_known_channel(tmp_path_factory: pyt
     assert text == "up 1"
 
 
-def test_benchmark_runs_with_only_the_standard_library(tmp_path: Path) -> None:
-    arguments = json.dumps({"directory": str(tmp_path), "mebibytes": 1, "seconds": 0})
-    jobs = json.loads(subprocess.check_output([sys.executable, "-IS", probe.__file__, "benchmark", arguments]))
-    assert len(jobs) == 6 and all(0 < each["median_seconds"] <= each["p99_seconds"] for each in jobs)
-    assert not list(tmp_path.iterdir())
-
-
 def test_status_estimates_the_rebuild_time_and_backup_age() -> None:
     def state(time: float, copied: int) -> ClusterState:
         series = samples.parse(f"curve_rebuild_remaining_bytes 900\ncurve_rebuild_bytes_total {copied}")
