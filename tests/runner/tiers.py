@@ -96,7 +96,7 @@ _CLUSTER_PARTS = {
     "lost-cluster": _e2e("lost_cluster"),
     "rescue": _e2e("rescue"),
     "reinstallation": _e2e("reinstallation"),
-    "incidents": _e2e("incidents"),
+    "incidents": _e2e("incidents", "trial"),
     "standby": _e2e("standby_site"),
     "migration": _e2e("migration"),
     "oldest": _e2e("oldest_kubernetes"),

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import json
 import os
+import signal
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from curve_kubectl.client import Kubectl
 from curve_operator.api import crd, kinds
@@ -195,6 +200,55 @@ def test_failure_has_a_cause_and_an_exit_status(
 ) -> None:
     assert message in plugin.error(*line.split(), status=status)
     assert not run(kubernetes, "get", "pods", "-n", "strict", "-o", "name")
+
+
+@contextmanager
+def waiting_bench(plane: ControlPlane, timeout: int) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """Start `bench` in its own process group, as a shell does. Provide it and its pod's name, once that exists."""
+    command = [sys.executable, "-m", "curve_kubectl.main", "bench", "-n", "strict", "--class=foreign"]
+    with subprocess.Popen(
+        [*command, f"--timeout={timeout}", f"--kubeconfig={plane.kubeconfig}"],
+        env=os.environ | {"PATH": f"{program('kubectl').parent}:{os.environ['PATH']}"},
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    ) as process:
+        try:
+            assert process.stderr and "waiting for the pod" in process.stderr.readline()
+            yield process, run(plane, "get", "pods", "-n", "strict", "-o", "jsonpath={.items[0].metadata.name}")
+        finally:
+            process.terminate()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_bench_deletes_its_pod_when_a_signal_also_ends_the_proxy(kubernetes: ControlPlane, number: int) -> None:
+    with waiting_bench(kubernetes, 300) as (process, _):
+        os.killpg(process.pid, number)
+        assert process.wait() == 130
+    assert not run(kubernetes, "get", "pods", "-n", "strict", "-o", "name")
+
+
+@pytest.mark.parametrize(("kind", "reason"), [("Warning", "ProvisioningFailed"), ("Normal", "ExternalProvisioning")])
+def test_bench_says_why_its_claim_is_not_bound(kubernetes: ControlPlane, kind: str, reason: str) -> None:
+    with waiting_bench(kubernetes, 10) as (process, pod):
+        # The test acts as the controllers of ephemeral volumes and of PersistentVolumes.
+        name = f"strict/{pod}-data"
+        subject = {"kind": "PersistentVolumeClaim", "namespace": "strict", "name": f"{pod}-data"}
+        kubernetes.apply(
+            item("PersistentVolumeClaim", name, spec=claim("", "foreign")["spec"]),
+            item("Event", name, involvedObject=subject, type=kind, reason=reason, message="the cause"),
+        )
+        assert "because its PVC is not bound: the cause" in process.communicate()[1]
+    assert process.returncode == 4
+    assert not run(kubernetes, "get", "pods", "-n", "strict", "-o", "name")
+
+
+def test_pod_of_the_trial_is_admitted_to_a_restricted_namespace(kubernetes: ControlPlane) -> None:
+    example = str(ROOT / "examples/verifying-writer.yaml")
+    run(kubernetes, "create", "-n", "strict", "--dry-run=server", "-f", example)
+    spec = yaml.safe_load(Path(example).read_text())["spec"]["template"]["spec"]
+    pod = item("Pod", "strict/writer", spec=spec | {"volumes": [{"name": "data", "emptyDir": {}}]})
+    run(kubernetes, "create", "--dry-run=server", "-f", "-", text=json.dumps(pod))
 
 
 def test_commands_in_a_pod_name_the_user_for_the_audit_log(

@@ -37,6 +37,7 @@ SYSTEM = {
     ".", "base64", "blockdev", "cat", "cp", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
     "systemctl", "umask", "umount", "useradd", "pipx", "curl", "jq", "date", "velero", "xargs", "cosign", "tar",
+    "tail", "tee",
 }  # fmt: skip
 
 

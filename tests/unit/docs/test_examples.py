@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import signal
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -86,7 +89,7 @@ def test_example_manifest_is_valid(path: Path) -> None:
             assert all(rule.keys() == {"apiGroups", "resources", "verbs"} for rule in item["rules"])
         elif item["kind"] == "StorageProfile":
             assert item["metadata"]["name"] in names_of_kind("StorageClass", MANIFESTS)
-        # e2e/tests/test_shared_disk.py applies these.
+        # e2e/tests/test_shared_disk.py and other end-to-end tests apply these.
         elif item["kind"] in ("Lease", "Role", "RoleBinding", "Service", "ServiceAccount", "StatefulSet"):
             continue
         # tests/integration/operator/test_kubectl_plugin.py applies these.
@@ -102,6 +105,25 @@ def test_example_values_match_the_chart_schema(path: Path) -> None:
     chart = ROOT / "charts" / path.stem
     values = merged(chart_values(chart), yaml.safe_load(path.read_text()))
     jsonschema.validate(values, json.loads((chart / "values.schema.json").read_text()))
+
+
+def test_verifying_writer_finds_its_synced_records_and_stops_at_a_damaged_one(tmp_path: Path) -> None:
+    (writer,) = load_objects(EXAMPLES / "verifying-writer.yaml")
+    (container,) = writer["spec"]["template"]["spec"]["containers"]
+    command = [word.replace("/tmp/ready", "ready") for word in container["command"]]
+
+    def run_until(text: str) -> str:
+        with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, process_group=0) as process:
+            try:
+                return next(line for line in process.stdout or () if text in line)
+            finally:
+                os.killpg(process.pid, signal.SIGKILL)
+
+    run_until("synced record 3")
+    records = tmp_path / "records"
+    assert f"found {len(records.read_text().split())} intact" in run_until("found")
+    records.write_text(records.read_text().replace("3", "\0"))
+    assert "found 2 intact" in run_until("found")
 
 
 def test_index_lists_every_example() -> None:
