@@ -188,7 +188,7 @@ class StateMachine(Protocol):
         ...
 
     def on_role(self, leader: bool, term: int) -> None:
-        """Handle this member becoming, or ceasing to be, the leader."""
+        """Handle this member becoming, or ceasing to be, the leader. It becomes the leader at most once in a term."""
 
     def on_membership(self, membership: Membership) -> None:
         """Handle a change of the Raft group's voters or learners. The new membership may not be committed yet."""

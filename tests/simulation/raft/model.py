@@ -69,11 +69,14 @@ class InvariantChecker:
     def check(self, node: int, raft: Raft, seen: CheckedState) -> None:
         """Check election safety, leader completeness, log matching and the commit rule after a member's step."""
         log = raft.log
-        if raft.role is Role.LEADER and (raft.term != seen.led_term):
+        if raft.role is not Role.LEADER:
+            seen.led_term = 0
+        elif raft.term != seen.led_term:
             seen.led_term = raft.term
-            other = self.leaders.setdefault(raft.term, node)
-            if other != node:
-                raise Violation(f"election safety: nodes {other} and {node} both lead term {raft.term}")
+            # Not even the same member may win a term twice.
+            if (other := self.leaders.get(raft.term)) is not None:
+                raise Violation(f"election safety: node {node} wins term {raft.term}, which node {other} has won")
+            self.leaders[raft.term] = node
             # Entries of later terms may have been committed before this member noticed that it had won.
             earlier = self.top > log.base and self.committed.get(self.top, 0) < raft.term
             if self.top and earlier and log.term(self.top) != self.committed[self.top]:

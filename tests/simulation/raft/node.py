@@ -137,7 +137,7 @@ class Node:
         if group is not None and group.raft is not None:
             elected = self.seen.led_term
             self.sim.truth.check(self.number, group.raft, self.seen)
-            if self.seen.led_term != elected:
+            if self.seen.led_term not in (0, elected):
                 self.sim.check_leases(self)
 
     def _sync(self) -> None:

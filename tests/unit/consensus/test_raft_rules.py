@@ -23,7 +23,7 @@ from curve_storage.consensus.raft.messages import (
     RestoredState,
 )
 from curve_storage.errors import NotLeader
-from tests.unit.consensus.raft_harness import CONFIG, Lab, Member, commands, entry
+from tests.unit.consensus.raft_harness import CONFIG, Lab, Member, Storage, commands, entry
 
 LEASE = CONFIG.lease * (1 - CONFIG.drift)
 
@@ -167,6 +167,51 @@ def test_leader_without_a_quorum_steps_down_and_has_no_lease() -> None:
     lab.advance(1)
     assert leader.role is not Role.LEADER
     assert lab.leaders() and lab.leaders() != [1]
+
+
+def vote_from(voter: int, term: int) -> Message:
+    """Return the message with which a member votes for member 1."""
+    return Message(VOTE_REPLY, 1, voter, 1, term)
+
+
+def test_late_vote_elects_a_candidate_that_has_started_the_next_prevote() -> None:
+    lab = Lab(1, 2, 3)
+    candidate = lab.raft(1)
+    lab.members[2].persist = False
+    lab.cut = {3}
+    candidate.campaign()
+    lab.settle()
+    candidate.campaign()
+    lab.settle()
+    assert candidate.role is Role.PRE_CANDIDATE
+    lab.members[2].sync()
+    lab.settle()
+    assert (candidate.role, candidate.term) == (Role.LEADER, 1)
+
+
+def test_late_vote_does_not_make_a_former_leader_lead_the_same_term_again() -> None:
+    """State machines identify a leadership by its term, and reset what they keep in memory for each."""
+    lab = Lab(1, 2, 3)
+    lab.cut = {3}
+    former = lab.elect(1)
+    lab.cut = {1, 2, 3}
+    while former.role is not Role.PRE_CANDIDATE:
+        lab.advance(0.04)
+    former.step(vote_from(3, former.term), lab.now)
+    assert not lab.leaders()
+    lab.cut = set()
+    lab.advance(3)
+    assert [lab.raft(each).term > 1 for each in lab.leaders()] == [True]
+
+
+def test_votes_from_before_a_restart_do_not_elect_a_member() -> None:
+    """It may have led that term and lost entries that it had sent. It would then give their indexes to other ones."""
+    restored = RestoredState(term=1, vote=1, configs=[LoggedMembership(0, Membership(voters=(1, 2, 3)))])
+    restarted = Raft(1, 1, CONFIG, random.Random(1), Storage(), restored, 100.0)
+    restarted.campaign()
+    for voter in (2, 3):
+        restarted.step(vote_from(voter, 1), 100.0)
+    assert restarted.role is Role.PRE_CANDIDATE
 
 
 def test_voter_in_contact_with_the_leader_refuses_votes() -> None:

@@ -28,7 +28,9 @@ class Election:
     The methods that set the election timer return its new deadline.
     """
 
-    __slots__ = ("clock", "config", "due", "granted", "log", "out", "prevotes", "refused", "rng", "transfer_deadline")
+    __slots__ = (
+        "can_win", "clock", "config", "due", "granted", "log", "out", "prevotes", "refused", "rng", "transfer_deadline",
+    )  # fmt: skip
 
     def __init__(self, config: RaftConfig, rng: random.Random, clock: RaftClock, log: RaftLog, out: Outbox) -> None:
         self.config = config
@@ -44,6 +46,12 @@ class Election:
         """The members that voted for this one in the current term.
 
         Votes count for the whole term, even during the next pre-vote, because members with slow disks reply late.
+        """
+        self.can_win = False
+        """Whether this member has requested votes since it started, and has not won that election yet.
+
+        A late vote must not elect it a second time in one term. State machines identify a leadership by its term, and
+        a restarted member may have lost entries of that term that its followers have.
         """
         self.refused: set[int] = set()
         """The members that refused the latest request for votes or pre-votes."""
@@ -132,6 +140,7 @@ class Election:
         else:
             # This member's own vote is counted only once it is durable.
             self.granted = set()
+            self.can_win = True
         self.refused = set()
         # During a membership change, a majority of the old voters (`outgoing`) is needed too. Each member is asked
         # once.
@@ -144,9 +153,12 @@ class Election:
         return self.due
 
     def record_vote(self, member_id: int) -> bool:
-        """Count a vote for this member, and return whether it has won the election."""
+        """Count a vote for this member, and return whether that vote has won the election."""
         self.granted.add(member_id)
-        return has_quorum(self.log.membership, self.granted)
+        if not (self.can_win and has_quorum(self.log.membership, self.granted)):
+            return False
+        self.can_win = False
+        return True
 
     def record_prevote(self, member_id: int) -> bool:
         """Count a granted pre-vote, and return whether a quorum has granted it."""
