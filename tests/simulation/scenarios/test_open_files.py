@@ -173,7 +173,11 @@ def test_unwritten_blocks_stay_readable_after_a_power_failure_tears_a_header_on_
             return [file for disk in disks for name, file in disk.files(disk.root) if "/chunk_" in name]
 
         async def await_new_headers(old: bytes) -> bytes:
-            await admin.until("a checkpoint", lambda: all(file.durable.get(0, b"") != old for file in chunk_files()))
+            def is_synced() -> bool:
+                # A replica that has no file yet would create an intact one from the log, and repair the others.
+                return sum(file.durable.get(0, b"") != old for file in chunk_files()) == len(machines)
+
+            await admin.until("a checkpoint on every replica", is_synced)
             return chunk_files()[0].durable[0]
 
         await admin.create("/v", "a...")
