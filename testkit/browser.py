@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
-from playwright.async_api import Page, async_playwright, expect
+from playwright.async_api import ConsoleMessage, Dialog, Page, Request, async_playwright, expect
 
 from curve_storage.dashboard.pages import PAGES
 
@@ -21,6 +21,19 @@ async def signed_in(link: str) -> AsyncIterator[Page]:
     chromium = shutil.which("chromium")
     assert chromium, "Chromium is not installed. Run `make packages`"
     problems: list[object] = []
+
+    def check_message(message: ConsoleMessage) -> None:
+        if message.type == "error":
+            problems.append(message)
+
+    def check_request(request: Request) -> None:
+        if not request.url.startswith(origin):
+            problems.append(request)
+
+    async def dismiss(dialog: Dialog) -> None:
+        problems.append(dialog)
+        await dialog.dismiss()
+
     expect.set_options(timeout=TIMEOUT_MILLISECONDS)
     async with (
         async_playwright() as playwright,
@@ -28,10 +41,10 @@ async def signed_in(link: str) -> AsyncIterator[Page]:
     ):
         page = await browser.new_page(base_url=origin, viewport={"width": 1440, "height": 1000}, locale="en-GB")
         page.set_default_timeout(TIMEOUT_MILLISECONDS)
-        page.on("console", lambda message: message.type == "error" and problems.append(message))
+        page.on("console", check_message)
         page.on("pageerror", lambda error: problems.append(error))
-        page.on("dialog", lambda dialog: problems.append(dialog) or dialog.dismiss())
-        page.on("request", lambda request: request.url.startswith(origin) or problems.append(request))
+        page.on("dialog", dismiss)
+        page.on("request", check_request)
         await page.goto(link, wait_until="commit")
         await page.wait_for_url(origin)
         yield page
