@@ -48,6 +48,10 @@ _MEMBER_LOCAL_ERRORS = (NotFound, Unauthenticated, PermissionDenied, DiskFailed,
 """Errors that concern only the responding member, so that another member may succeed."""
 
 
+Precondition = Callable[[], None]
+"""Raises a CurveError if a request must no longer be sent."""
+
+
 class Transport(Protocol):
     """Sends single requests to the data port of a chunkserver."""
 
@@ -167,10 +171,12 @@ class CopysetCaller:
         meta = msgspec.msgpack.encode({"group": group_id(*copyset), "volume": volume, "chunks": chunks})
         await self._call_unless_given_up(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
 
-    async def _call_unless_given_up(self, key: CopysetKey, type: int, meta: bytes, deadline: float) -> bytes | None:
+    async def _call_unless_given_up(
+        self, key: CopysetKey, type: int, meta: bytes, deadline: float, check: Precondition | None = None
+    ) -> bytes | None:
         async with self._slot(key):
             try:
-                return await self.call(key, type, meta, deadline)
+                return await self.call(key, type, meta, deadline, 0.0, check)
             except DataLost:
                 return None
 
@@ -183,22 +189,37 @@ class CopysetCaller:
             return await self.call(key, type, meta, self._clock.monotonic() + timeout + work, work)
 
     async def request_all(
-        self, type: int, requests: Mapping[CopysetKey, msgspec.Struct], timeout: float
+        self,
+        type: int,
+        requests: Mapping[CopysetKey, msgspec.Struct],
+        timeout: float,
+        check: Precondition | None = None,
     ) -> list[bytes]:
-        """Send a request to each copyset, and return the payloads. An error is raised only when all have ended."""
+        """Send a request to each copyset, and return the payloads. An error is raised only when all have ended.
+
+        `check` is called before every attempt.
+        """
         deadline = self._clock.monotonic() + timeout
 
         async def send(key: CopysetKey) -> bytes | None:
-            return await self._call_unless_given_up(key, type, msgspec.msgpack.encode(requests[key]), deadline)
+            return await self._call_unless_given_up(key, type, msgspec.msgpack.encode(requests[key]), deadline, check)
 
         return [reply for reply in await gather_all([send(key) for key in requests]) if reply is not None]
 
-    async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float, work: float = 0.0) -> bytes:
+    async def call(
+        self,
+        key: CopysetKey,
+        type: int,
+        meta: bytes,
+        deadline: float,
+        work: float = 0.0,
+        check: Precondition | None = None,
+    ) -> bytes:
         """Send a request to the copyset's leader, following NotLeader redirects and skipping unresponsive members.
 
         Each round tries the members in turn, and starts again early if one names a new leader. If the named leader has
         not answered the MDS for `PARTITION_TIMEOUT`, the MDS asks for the leadership to move to a member that it can
-        reach. `work` is as in `request`. This method does not apply the concurrency limit.
+        reach. `work` is as in `request`, and `check` as in `request_all`. The concurrency limit does not apply.
 
         Raises:
             Unavailable: No leader responded before `deadline`, which is in monotonic seconds.
@@ -226,6 +247,8 @@ class CopysetCaller:
                 address = target.members[member]
                 if not address:
                     continue
+                if check is not None:
+                    check()
                 began = self._clock.monotonic()
                 try:
                     reply = await self._transport.call(address, type, meta, min(left, ATTEMPT_TIMEOUT + work))

@@ -18,7 +18,11 @@ from tests.simulation.mutations.registry import SNAPSHOT_OPERATIONS, mutation
 @mutation("The MDS takes a group snapshot without holding writes", SNAPSHOT_OPERATIONS, "group")
 def group_snapshot_requests_no_hold(patch: pytest.MonkeyPatch) -> None:
     send = Cuts.send
-    patch.setattr(Cuts, "send", lambda self, cut, copysets, timeout, hold_ms=0: send(self, cut, copysets, timeout))
+    patch.setattr(
+        Cuts,
+        "send",
+        lambda self, cut, copysets, timeout, hold_ms=0, check=None: send(self, cut, copysets, timeout, 0, check),
+    )
 
 
 @mutation("The MDS accepts a group snapshot that took longer than its hold", SNAPSHOT_OPERATIONS, "group")

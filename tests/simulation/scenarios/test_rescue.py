@@ -146,8 +146,10 @@ class Rescuer(Administrator):
 
         await self.until("all copysets are rescued", is_rescued)
 
-    async def rescue_after(self, missed: Callable[[], Awaitable[object]]) -> None:
-        """Do something while the survivor is down, erase the other disks, and rescue the pool."""
+    async def rescue_after(
+        self, missed: Callable[[], Awaitable[object]], outage: Callable[[], Awaitable[object]] | None = None
+    ) -> None:
+        """Do something while the survivor is down, erase the other disks, run `outage`, and rescue the pool."""
         others = self.disks[1:]
         await asyncio.sleep(1)
         self.stop(self.survivor)
@@ -155,6 +157,8 @@ class Rescuer(Administrator):
         await self.lose(*others)
         self.start(self.survivor)
         self.replace(*others)
+        if outage is not None:
+            await outage()
         await asyncio.sleep(3)
         await self.rescue(*others)
         await self.until_rescued()

@@ -299,9 +299,9 @@ def test_group_snapshot_is_consistent_when_one_cut_is_late() -> None:
     send = Cuts.send
     delays = itertools.cycle((0, 0.3, 0, 1.5, 0, 0.1))
 
-    async def send_late(self: Cuts, *arguments: Any) -> None:
+    async def send_late(self: Cuts, *arguments: Any, **options: Any) -> None:
         await asyncio.sleep(next(delays))
-        await send(self, *arguments)
+        await send(self, *arguments, **options)
 
     async def scenario(admin: Administrator) -> None:
         for volume in ("/data", "/wal"):

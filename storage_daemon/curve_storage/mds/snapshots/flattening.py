@@ -16,6 +16,7 @@ from curve_storage.mds.snapshots.usage import query_layers
 from curve_storage.mds.state.records import (
     EntryRecord,
 )
+from curve_storage.mds.volumes.attachment import require_repaired
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.wire.messages import MessageType
 
@@ -54,7 +55,8 @@ class Flattening:
         """
         context = self._context
         segments = self._tables.segments_of(entry.id).copy()
-        replies = await query_layers(self._tables, self._caller, entry.id, MessageType.FLATTEN, timeout)
+        check = require_repaired(self._tables, entry.id)
+        replies = await query_layers(self._tables, self._caller, entry.id, MessageType.FLATTEN, timeout, check)
         if left := sum(each.dependent_chunks for each in replies):
             self._record_progress(entry.id, left)
             return

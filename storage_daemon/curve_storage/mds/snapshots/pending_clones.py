@@ -38,7 +38,7 @@ from curve_storage.mds.state.records import (
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.lost_data import with_successors
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.attachment import Attachments
+from curve_storage.mds.volumes.attachment import Attachments, require_repaired
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -117,6 +117,9 @@ class PendingClones:
             segments = tables.segments_of(volume).copy()
             await self._prepare_copysets(entry, timeout)
             await self._create_chunks(volume, pending, sources, segments, timeout)
+            # The clone lacks whatever a rescue has taken from its source, so it is reported until that is accepted.
+            if (source := tables.entries.get(pending.volume)) is not None:
+                entry = replace(entry, rescued_ms=max(entry.rescued_ms, source.rescued_ms))
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
 
     async def repeat_last(self, entry: EntryRecord, timeout: float) -> None:
@@ -156,9 +159,10 @@ class PendingClones:
         timeout: float,
     ) -> None:
         """Create the chunks of the new `segments`: as clones where the snapshot has `sources`, and otherwise empty."""
+        check = require_repaired(self._tables, pending.volume)
         async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
             requests = _clone_requests(volume, pending, (sources[index] for index in indices))
-            await self._caller.request_all(MessageType.CLONE, requests, timeout)
+            await self._caller.request_all(MessageType.CLONE, requests, timeout, check)
         # A restore of the metadata that interrupts the operation may go on without a copyset, and assign its chunks to
         # others. If it returns, those chunks exist twice. The one with the higher *generation* is valid. The
         # restore has therefore raised `pending.generation` from 0, and all chunks are allocated again with it.

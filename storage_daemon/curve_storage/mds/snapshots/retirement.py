@@ -29,6 +29,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.pending_clones import SEGMENTS_PER_ROUND
 from curve_storage.mds.state.records import DELETING, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.volumes.attachment import require_repaired
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.wire.messages import MessageType, group_id
@@ -95,7 +96,8 @@ class SegmentRetirement:
             await self._context.state.commit(*(held.segment.as_freed() for held in unused), delete=unused)
 
     async def _retire(self, volume: int, segments: Iterable[SegmentRecord]) -> None:
+        check = require_repaired(self._tables, volume)
         async for batch in batches(segments, SEGMENTS_PER_ROUND):
             chunks = await chunks_by_copyset(batch)
             requests = {key: RetireRequest(group_id(*key), volume, ids.tolist()) for key, ids in chunks.items()}
-            await self._caller.request_all(MessageType.RETIRE, requests, _TIMEOUT_SECONDS)
+            await self._caller.request_all(MessageType.RETIRE, requests, _TIMEOUT_SECONDS, check)

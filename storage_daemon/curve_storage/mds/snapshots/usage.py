@@ -20,7 +20,7 @@ from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.copyset_rpc import CopysetCaller, Precondition
 from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.snapshots import forged_snapshots
 from curve_storage.mds.snapshots.reserve import compute_reserve
@@ -47,14 +47,19 @@ _decode_usage = msgspec.msgpack.Decoder(dict[int, VolumeUsage]).decode
 
 
 async def query_layers(
-    tables: Tables, caller: CopysetCaller, volume: int, kind: MessageType, timeout: float
+    tables: Tables,
+    caller: CopysetCaller,
+    volume: int,
+    kind: MessageType,
+    timeout: float,
+    check: Precondition | None = None,
 ) -> list[LayerStatus]:
     """Ask all copysets of a volume for the state of its snapshot and clone data (layers), and return their replies.
 
     `kind` is LAYER_STATUS, or FLATTEN to also make them copy the data that the volume shares with its sources.
     """
     requests = {key: VolumeRequest(group_id(*key), volume) for key in tables.copysets_with_layers(volume)}
-    replies = await caller.request_all(kind, requests, timeout)
+    replies = await caller.request_all(kind, requests, timeout, check)
     return [msgspec.msgpack.decode(reply, type=LayerStatus) for reply in replies]
 
 

@@ -26,7 +26,7 @@ import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.copyset_rpc import CopysetCaller, Precondition
 from curve_storage.mds.state.records import EntryRecord, SharedAttachment
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.volumes import sharing
@@ -112,6 +112,20 @@ def check_repaired(tables: Tables, entry: EntryRecord) -> None:
             where=tables.path(entry),
             todo="Retry. If this lasts, see `curve rescue`",
         )
+
+
+def require_repaired(tables: Tables, volume: int) -> Precondition:
+    """Return the precondition of a request that discards, copies or shares a volume's data in its copysets.
+
+    Until the repair, the survivor of a rescue may lack the snapshots and clones that such a request relies on. One that
+    was already waiting for a leader would be the first to reach it, so a check before the request is not enough.
+    """
+
+    def check() -> None:
+        if (entry := tables.entries.get(volume)) is not None:
+            check_repaired(tables, entry)
+
+    return check
 
 
 class Attachments:

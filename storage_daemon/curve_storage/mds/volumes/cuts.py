@@ -15,10 +15,11 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.copyset_rpc import CopysetCaller, Precondition
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes.attachment import require_repaired
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import CutRequest, ReleaseRequest
@@ -67,19 +68,26 @@ class Cuts:
         ]
         return Cut(entry.id, entry.cut_version, entry.sn, live)
 
-    async def send(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float, hold_ms: int = 0) -> None:
+    async def send(
+        self,
+        cut: Cut,
+        copysets: Iterable[CopysetKey],
+        timeout: float,
+        hold_ms: int = 0,
+        check: Precondition | None = None,
+    ) -> None:
         """Send a volume's list of snapshots (its cut) to the given copysets, which take or delete snapshots to match.
 
         If a snapshot was deleted, the caller must first have copied the volume's metadata to the copysets with
         `FactRecorder`. For a snapshot of a group of volumes, `hold_ms` makes the copysets delay their replies to the
-        volume's writes for that long, or until `release`.
+        volume's writes for that long, or until `release`. `check` is called before every attempt.
         """
         # The cut would delete a snapshot that only lost disks and a newer backup of the metadata have recorded.
         restore_findings.check_nothing_missing(self._context.tables, "change the snapshots of a volume")
         requests = {
             key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
         }
-        await self._caller.request_all(MessageType.CUT, requests, timeout)
+        await self._caller.request_all(MessageType.CUT, requests, timeout, check)
 
     async def release(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float) -> None:
         """Tell the copysets to resume the writes to a volume that they have delayed during a group snapshot."""
@@ -101,7 +109,7 @@ class Cuts:
         # The lock is not held while waiting, so that an unreachable copyset does not block the volume's sessions.
         await self._facts.record(volume, timeout)
         # These are all the copysets that hold a segment of the volume or of one of its snapshots.
-        await self.send(cut, tables.copysets_with_layers(volume), timeout)
+        await self.send(cut, tables.copysets_with_layers(volume), timeout, check=require_repaired(tables, volume))
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)
             if entry is not None and entry.sent_cut_version < cut.version:
