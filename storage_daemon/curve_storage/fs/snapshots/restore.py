@@ -247,6 +247,13 @@ async def _build(
     (directory_ino,) = begun.inos
     try:
         await _add_pages(session, job, directory_ino, pages, read)
+        # A rescue of an object store ends no session. It may be accepted before this directory can be checked.
+        if read is not None and session.get_history() != session.filesystem.history:
+            raise Aborted(
+                f"cannot create {job.target.name!r}: a rescue may have lost data that was already copied",
+                where=session.filesystem.name,
+                todo="Retry",
+            )
         await _finish(session, job, directory_ino)
     finally:
         # This does nothing if the directory has got its name, even if the reply to that command was lost.

@@ -30,7 +30,7 @@ class Maintenance:
     def __init__(self, world: Any, session_id: int) -> None:
         self.world = world
         self.metadata = world.mount(session_id).files.metadata
-        self.session = MaintenanceSession(FILESYSTEM, self.metadata, world.stores())
+        self.session = MaintenanceSession(FILESYSTEM, self.metadata, world.stores(), lambda: FILESYSTEM.history)
         self.compactor = Compactor(self.session, TokenBucket(0, 0.0))
 
     def another(self) -> Maintenance:
