@@ -1097,11 +1097,14 @@ class RestoreReport(_message.Message):
     PERCENT_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     FINISHED_FIELD_NUMBER: _builtins.int
+    RESCUED_EPOCH_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     percent: _builtins.int
     problem: _builtins.str
     finished: _builtins.bool
     """No block is unrestored."""
+    rescued_epoch: _builtins.int
+    """From the reply before the copy began. `finished` is ignored if it has changed."""
     def __init__(
         self,
         *,
@@ -1109,10 +1112,11 @@ class RestoreReport(_message.Message):
         percent: _builtins.int = ...,
         problem: _builtins.str = ...,
         finished: _builtins.bool = ...,
+        rescued_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "percent", b"percent", "problem", b"problem", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "percent", b"percent", "problem", b"problem", "rescued_epoch", b"rescued_epoch", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1124,18 +1128,22 @@ class RestoreReportReply(_message.Message):
 
     FINISHED_FIELD_NUMBER: _builtins.int
     SEGMENTS_FIELD_NUMBER: _builtins.int
+    RESCUED_EPOCH_FIELD_NUMBER: _builtins.int
     finished: _builtins.bool
     segments: _builtins.bytes
     """As in BeginRestoreRequest."""
+    rescued_epoch: _builtins.int
+    """That of the volume; see curve.mds.v1.Volume."""
     def __init__(
         self,
         *,
         finished: _builtins.bool = ...,
         segments: _builtins.bytes = ...,
+        rescued_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "segments", b"segments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "rescued_epoch", b"rescued_epoch", "segments", b"segments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -85,6 +85,7 @@ class Snapshot(_message.Message):
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     PROPERTIES_FIELD_NUMBER: _builtins.int
     PREDATES_RESCUE_FIELD_NUMBER: _builtins.int
+    RESCUED_EPOCH_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     sn: _builtins.int
     """Never 0. A later snapshot of the same volume has a higher number."""
@@ -109,6 +110,8 @@ class Snapshot(_message.Message):
     encrypted: _builtins.bool
     predates_rescue: _builtins.bool
     """A rescue may have taken writes from it, so a copy that was made earlier can differ from it in any block."""
+    rescued_epoch: _builtins.int
+    """That of its volume; see curve.mds.v1.Volume."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -140,10 +143,11 @@ class Snapshot(_message.Message):
         encrypted: _builtins.bool = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         predates_rescue: _builtins.bool = ...,
+        rescued_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "predates_rescue", b"predates_rescue", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "predates_rescue", b"predates_rescue", "properties", b"properties", "rescued_epoch", b"rescued_epoch", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.cli.connect import volume_ref
+from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.snapshots import restore
 from curve_storage.mds.rescue.volumes import VolumeRescue
-from curve_storage.snapshotclone.state.tasks import TargetVolume
+from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.steps import instant_restore, task_run
+from curve_storage.snapshotclone.steps.directory_steps import FileReader
+from curve_storage.units import GiB
 from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.fs.backups import CLAIM, Files, FilesAdministrator
+from tests.simulation.fs.world import FILESYSTEM
 from tests.simulation.scenarios.test_encryption import replace_key
-from tests.simulation.scenarios.test_rescue import Rescuer, run
+from tests.simulation.scenarios.test_rescue import Rescuer, create_file_with_objects, run
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -21,17 +31,17 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 class Gate:
     """Delays the calls of a method, except for the first `free` ones, until `opened` is set."""
 
-    def __init__(self, patch: pytest.MonkeyPatch, owner: type, name: str, free: int = 0) -> None:
+    def __init__(self, patch: pytest.MonkeyPatch, owner: object, name: str, free: int = 0) -> None:
         self.opened = asyncio.Event()
         self.reached = asyncio.Event()
         method = getattr(owner, name)
 
-        async def delayed(*arguments: Any) -> Any:
+        async def delayed(*arguments: Any, **options: Any) -> Any:
             nonlocal free
             if (free := free - 1) < 0:
                 self.reached.set()
                 await self.opened.wait()
-            return await method(*arguments)
+            return await method(*arguments, **options)
 
         patch.setattr(owner, name, delayed)
 
@@ -119,6 +129,174 @@ def test_running_restore_repeats_what_the_survivor_has_missed(instant: bool, mon
         await site.expect({"/restored": "abcd"})
 
     run(scenario)
+
+
+@pytest.mark.parametrize("instant", [False, True])
+def test_restore_checks_again_what_it_had_found_complete_before_a_rescue(
+    instant: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(site: Rescuer) -> None:
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        backup = await service.back_up("/v")
+        gate = Gate(monkeypatch, instant_restore, "_send", free=1)
+        tasks = []
+
+        async def missed() -> None:
+            tasks.append(await service.manager.restore(backup, TargetVolume(path="/restored"), instant=instant))
+            await gate.reached.wait()
+            await asyncio.sleep(5)
+
+        await site.rescue_after(missed)
+        gate.opened.set()
+        await service.finish(tasks[0].id)
+        await site.expect({"/restored": "abcd"})
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("kind", ["backup", "copy"])
+@pytest.mark.parametrize("is_named", [False, True])
+def test_task_that_is_resumed_after_the_rescue_of_its_snapshot_fails(
+    kind: str, is_named: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An outage usually outlasts the timeout of a read, so the step is repeated and opens the snapshot again."""
+
+    async def scenario(site: Rescuer) -> None:
+        async def start(name: str) -> str:
+            if kind == "backup":
+                return await service.start_backup("/v", name, sn)
+            return (await service.manager.copy(volume_ref("/v"), sn, TargetVolume(path=f"/{name}"))).id
+
+        async def missed() -> None:
+            nonlocal sn
+            await site.write("/v", "wxyz")
+            sn = (await site.snapshot("/v@named")).sn if is_named else 0
+            tasks.append(await start("first"))
+            await gate.reached.wait()
+
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        gate = Gate(monkeypatch, SnapshotReader, "read", free=1)
+        sn = 0
+        tasks: list[str] = []
+        await site.rescue_after(missed)
+        await site.accept("/v")
+        await service.runner.redirect(tasks[0])
+        gate.opened.set()
+        assert "lost writes in a rescue" in str((await service.finish(tasks[0], check=False)).error)
+        await service.finish(again := await start("again"))
+        if kind == "backup":
+            await service.restore(again, "/again")
+        await site.expect({"/again": "abcd"})
+
+    run(scenario)
+
+
+def test_copy_fails_if_its_target_is_rescued(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            tasks.append(await service.manager.copy(volume_ref("/v"), 0, TargetVolume(path="/copy")))
+            await gate.reached.wait()
+
+        # This stands for a source in a pool on other disks.
+        monkeypatch.setattr(task_run, "_check_not_rescued", lambda *_: None)
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        gate = Gate(monkeypatch, SnapshotReader, "read", free=2)
+        tasks: list[Task] = []
+        await site.rescue_after(missed)
+        await site.accept("/v")
+        gate.opened.set()
+        if not (error := (await service.finish(tasks[0].id, check=False)).error):
+            await site.expect({"/copy": "abcd"})
+        assert "rescue" in str(error)
+        await service.finish((await service.manager.copy(volume_ref("/v"), 0, TargetVolume(path="/copy"))).id)
+        await site.expect({"/copy": "abcd"})
+
+    run(scenario)
+
+
+async def create_shared_pvc(site: Any) -> BackupService:
+    """Create CLAIM with two files, and start the service. `site` gets the `files` of a `FilesAdministrator`."""
+    await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+    await quotas.create(site.connection, FILESYSTEM, CLAIM, max_bytes=GiB)
+    site.files = {}
+    await FilesAdministrator.write_files(site, large=40_000, small=100)
+    return await BackupService.start(site)
+
+
+async def start_shared_backup(service: BackupService, name: str) -> str:
+    request = backups_pb2.CreateBackupRequest(directory=f"{FILESYSTEM}/{CLAIM}", name=name)
+    return (await service.manager.create_backup(request)).id
+
+
+async def read_shared_backup(site: Any, service: BackupService, backup: str) -> Files:
+    await service.restore(backup, f"{FILESYSTEM}/checked")
+    files = await FilesAdministrator.read_files(site, "checked")
+    await quotas.delete(site.connection, FILESYSTEM, "checked", to_trash=False)
+    return files
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_backups_of_a_shared_pvc_equal_it_across_a_rescue(is_resumed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writes after the rescue give the files the versions of the lost ones, with other contents."""
+
+    async def scenario(site: Any) -> None:
+        async def missed() -> None:
+            await FilesAdministrator.write_files(site, large=40_000, small=100)
+            await service.finish(await start_shared_backup(service, "missed"))
+            await FilesAdministrator.write_files(site, large=20_000)
+            gates.append(Gate(monkeypatch, FileReader, "read"))
+            tasks.append(await start_shared_backup(service, "running"))
+            await gates[0].reached.wait()
+
+        service = await create_shared_pvc(site)
+        gates: list[Gate] = []
+        tasks: list[str] = []
+        await site.rescue_after(missed)
+        if is_resumed:
+            await service.runner.redirect(tasks[0])
+        gates[0].opened.set()
+        if not (await service.finish(tasks[0], check=False)).error:
+            assert await read_shared_backup(site, service, tasks[0]) == site.files
+        await FilesAdministrator.write_files(site, large=40_000, small=100)
+        await service.finish(after := await start_shared_backup(service, "after"))
+        assert await read_shared_backup(site, service, after) == site.files
+
+    run(scenario, files=True)
+
+
+def test_restore_of_a_shared_pvc_starts_again_after_a_rescue_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Any) -> None:
+        async def missed() -> None:
+            tasks.append(await service.manager.restore(backup, TargetVolume(path=f"{FILESYSTEM}/restored")))
+            await gate.reached.wait()
+
+        async def add_pages_and_wait(*arguments: Any) -> None:
+            await add_pages(*arguments)
+            gate.reached.set()
+            await gate.opened.wait()
+
+        await create_file_with_objects(site)
+        service = await create_shared_pvc(site)
+        await service.finish(backup := await start_shared_backup(service, "backup"))
+        objects = site.world.store.objects
+        before = set(objects)
+        gate = SimpleNamespace(reached=asyncio.Event(), opened=asyncio.Event())
+        add_pages = restore._add_pages
+        monkeypatch.setattr(restore, "_add_pages", add_pages_and_wait)
+        tasks: list[Task] = []
+        await site.rescue_after(missed)
+        (uploaded,) = objects.keys() - before
+        del objects[uploaded]
+        await site.call(site.mds.topology.AcceptRescue, mds_pb2.Empty())
+        await asyncio.sleep(15)
+        gate.opened.set()
+        await service.finish(tasks[0].id)
+        assert await FilesAdministrator.read_files(site, "restored") == site.files
+
+    run(scenario, intact_metaservers=3)
 
 
 def test_key_rotation_that_the_survivor_has_missed_outlasts_a_restore_of_the_metadata() -> None:

@@ -97,10 +97,18 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
     async def Report(self, request: pb.RestoreReport, context: Context[Any, Any]) -> pb.RestoreReportReply:
         term = await self._term_for_client(context)
         entry = await term.run(
-            term.instant_restores.report(request.volume_id, request.percent, request.problem, finished=request.finished)
+            term.instant_restores.report(
+                request.volume_id,
+                request.percent,
+                request.problem,
+                finished=request.finished,
+                rescued_epoch=request.rescued_epoch,
+            )
         )
         restore = entry.pending_restore
-        return pb.RestoreReportReply(finished=restore is None, segments=restore.segments if restore else b"")
+        return pb.RestoreReportReply(
+            finished=restore is None, segments=restore.segments if restore else b"", rescued_epoch=entry.rescued_epoch
+        )
 
     async def Fetch(self, request: pb.FetchRequest, context: Context[Any, Any]) -> pb.FetchReply:
         term = await self._term_for_client(context)

@@ -131,15 +131,23 @@ class InstantRestores:
                 )
             return await self._segments.add(entry, offset // SEGMENT_SIZE, timeout, unrestored=True)
 
-    async def report(self, volume: int, percent: int, problem: str, *, finished: bool) -> EntryRecord:
-        """Record the progress or the end of a restore, and return the volume."""
+    async def report(
+        self, volume: int, percent: int, problem: str, *, finished: bool, rescued_epoch: int
+    ) -> EntryRecord:
+        """Record the progress or the end of a restore, and return the volume.
+
+        The end is ignored if `rescued_epoch`, which the volume had before the copy, has changed. The rescue may have
+        lost blocks that the copy had already checked.
+        """
         context = self._context
         if (entry := self.find(volume)).pending_restore is None:
             return entry
         self._set_progress(volume, RestoreProgress(percent, problem, context.clock.monotonic()))
         if finished:
             async with context.locks.hold(volume):
-                await context.state.commit(entry := replace(self.find(volume), pending_restore=None))
+                if (entry := self.find(volume)).rescued_epoch != rescued_epoch:
+                    return entry
+                await context.state.commit(entry := replace(entry, pending_restore=None))
             self._progress.pop(volume, None)
             context.on_event("volume_restored", {"volume": volume, "path": self._tables.path(entry)})
         return entry

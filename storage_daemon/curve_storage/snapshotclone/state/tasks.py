@@ -95,6 +95,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         restored_ms: When the cluster's metadata had last been restored as the task began. A volume is built under a
             temporary path and then renamed, and a later restore can undo the rename of a volume that is already in
             use. If this time changes, the task therefore neither overwrites nor deletes its volume.
+        rescued_epoch: That of the snapshot that the request has named, as the task began. A user may choose a snapshot
+            from before a rescue, but no other rescue may affect what the task reads.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
         problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
     """
@@ -120,6 +122,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     flatten: bool = False
     volume_id: int = 0
     restored_ms: int = 0
+    rescued_epoch: int = 0
     user: str = ""
     problems: tuple[str, ...] = ()
     problem_count: int = 0

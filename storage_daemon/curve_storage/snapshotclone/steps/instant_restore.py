@@ -19,6 +19,7 @@ from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.split import split_range
 from curve_storage.errors import (
+    Aborted,
     Cancelled,
     Corruption,
     CurveError,
@@ -140,6 +141,7 @@ async def fill(run: TaskRun) -> None:
     copying: asyncio.Task[None] | None = None
     last_report: pb.RestoreReport | None = None
     repeat_at = 0.0
+    rescued_epoch = 0
     try:
         while True:
             is_copied = False
@@ -147,6 +149,7 @@ async def fill(run: TaskRun) -> None:
                 copying.result()  # This raises the error of a copy that has failed.
                 is_copied = True
             report = _describe_progress(run, restorer, is_copied=is_copied)
+            report.rescued_epoch = rescued_epoch
             is_due = report != last_report or clock.monotonic() >= repeat_at
             if is_due and (reply := await _send(run, report)) is not None:
                 if reply.finished:
@@ -155,7 +158,10 @@ async def fill(run: TaskRun) -> None:
                 repeat_at = clock.monotonic() + _UNCHANGED_REPORT_SECONDS
                 # Only the MDS knows which segments must be filled, so the copy starts with its first reply.
                 if copying is None:
+                    rescued_epoch = reply.rescued_epoch
                     copying = tasks.spawn(background.copy_all(int.from_bytes(reply.segments, "little")))
+                elif reply.rescued_epoch != rescued_epoch:
+                    raise Aborted("the restore checks all blocks again after a rescue", where=run.task.target.path)
             if copying is None or is_copied:
                 # Only the MDS is being waited for.
                 await asyncio.sleep(1.0)

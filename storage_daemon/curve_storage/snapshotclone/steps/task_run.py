@@ -53,8 +53,8 @@ class TurnEnded(Exception):
     """A backup must free its upload slot and its memory, and continue from its checkpoint in its next turn."""
 
 
-def _check_not_rescued(snapshot: snapshots_pb2.Snapshot, where: str) -> None:
-    if snapshot.predates_rescue:
+def _check_not_rescued(task: Task, snapshot: snapshots_pb2.Snapshot, where: str) -> None:
+    if snapshot.predates_rescue and snapshot.rescued_epoch != task.rescued_epoch:
         raise FailedPrecondition(
             "cannot finish reading the snapshot: it may have lost writes in a rescue since the task began",
             where=where,
@@ -269,10 +269,6 @@ class TaskRun:
         reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=source.volume_id), sn=source.sn)
         reader = await SnapshotReader.open(self.context.cluster, reference, timeout=IO_TIMEOUT_SECONDS)
         async with aclosing(reader):
-            # A user may choose a snapshot from before a rescue, but the task's own one must be what the volume was.
-            is_chosen = reader.snapshot.predates_rescue and not self.task.temporary_snapshot
-            if not is_chosen:
-                _check_not_rescued(reader.snapshot, reader.where)
+            _check_not_rescued(self.task, reader.snapshot, reader.where)
             yield reader
-            if not is_chosen:
-                _check_not_rescued(await reader.describe_again(), reader.where)
+            _check_not_rescued(self.task, await reader.describe_again(), reader.where)

@@ -119,7 +119,20 @@ async def fill_from_snapshot(run: TaskRun) -> None:
                 await _write(volume, index * CHUNK_SIZE, data)
 
             remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
+            # A rescue fences the writer, so the step starts again. This check spares it the rest of the copy.
+            await _check_target_not_rescued(run)
             await run.transfer(remaining, sum(sizes.values()), copy_chunk)
+    await _check_target_not_rescued(run)
+
+
+async def _check_target_not_rescued(run: TaskRun) -> None:
+    """Fail if the staged volume may have lost chunks before the cursor, which the copy would never write again."""
+    if (await run.context.get_volume(_staged(run.task))).rescued_epoch:
+        raise FailedPrecondition(
+            "cannot finish the copy: the new volume may have lost writes in a rescue since the task began",
+            where=run.task.target.path,
+            todo="Start a new copy",
+        )
 
 
 async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:

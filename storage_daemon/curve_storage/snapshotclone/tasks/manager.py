@@ -138,12 +138,13 @@ class Manager:
             )
         if (request.directory or request.snapshot) and (request.HasField("volume") or request.sn):
             raise InvalidArgument("cannot back up both a volume and a quota directory", todo="Give only one of them")
+        rescued_epoch = 0
         if request.directory:
             source, created_ms = await directory_steps.describe_source(
                 self.context, request.directory, request.snapshot
             )
         else:
-            source, created_ms = await sources.describe_volume(self.context, request.volume, request.sn)
+            source, created_ms, rescued_epoch = await sources.describe_volume(self.context, request.volume, request.sn)
         backup_id = _new_backup_id(name, source.cluster_id, request.directory or source.volume_id, created_ms)
         # A series is the set of backups of one volume or directory. Names are unique within it.
         series = format.series_of(backup_id)
@@ -163,6 +164,7 @@ class Manager:
                     temporary_snapshot=is_temporary,
                     snapshot=snapshot,
                     full=request.full,
+                    rescued_epoch=rescued_epoch,
                 )
                 # With this lock, each request of a namespace sees the tasks of the earlier ones.
                 async with self.context.lock(f"namespace {source.labels.get(NAMESPACE_LABEL)}"):
@@ -238,10 +240,9 @@ class Manager:
         return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
 
     async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
-        source, _ = await sources.describe_volume(self.context, volume, sn)
-        return await self._create_volume(
-            Task(id="", kind="copy", source=source, target=target, temporary_snapshot=not sn, user=user)
-        )
+        source = await sources.describe_volume(self.context, volume, sn)
+        task = Task(id="", kind="copy", source=source.header, target=target, temporary_snapshot=not sn, user=user)
+        return await self._create_volume(replace(task, rescued_epoch=source.rescued_epoch))
 
     async def clone(self, volume: mds_pb2.VolumeRef, target: TargetVolume, *, user: str) -> Task:
         """Clone a volume, and return once the clone is usable or the task has turned into a full copy.
@@ -249,7 +250,7 @@ class Manager:
         The task becomes a copy if the MDS refuses to let the clone share its source's data, for example because the
         source's disks lack the space. Otherwise it ends as soon as the clone exists.
         """
-        source, _ = await sources.describe_volume(self.context, volume, 0)
+        source = (await sources.describe_volume(self.context, volume, 0)).header
         task = await self._create_volume(Task(id="", kind="clone", source=source, target=target, user=user))
         # Between two polls, the task may end and be reopened by a request to flatten the clone (to make it independent
         # of its source). `flatten` therefore counts as having ended.

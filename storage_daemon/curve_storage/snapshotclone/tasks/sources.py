@@ -8,6 +8,8 @@ instance is the active one.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 from curve_storage.client.backups import to_exception
@@ -23,8 +25,16 @@ from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store.format import BackupHeader
 
 
-async def describe_volume(context: TermContext, reference: mds_pb2.VolumeRef, sn: int) -> tuple[BackupHeader, int]:
-    """Describe a volume or its snapshot number `sn` if that is not 0, and also return the volume's creation time."""
+class VolumeSource(NamedTuple):
+    """The description of a volume or a snapshot, the volume's creation time, and the value for `Task.rescued_epoch`."""
+
+    header: BackupHeader
+    created_ms: int
+    rescued_epoch: int
+
+
+async def describe_volume(context: TermContext, reference: mds_pb2.VolumeRef, sn: int) -> VolumeSource:
+    """Describe a volume, or its snapshot number `sn` if that is not 0."""
     snapshot = None
     if sn:
         snapshot = await context.mds.snapshots.Get(snapshots_pb2.SnapshotRef(volume=reference, sn=sn))
@@ -52,7 +62,7 @@ async def describe_volume(context: TermContext, reference: mds_pb2.VolumeRef, sn
         source_encrypted=content.encrypted,
         properties=volume_properties.from_reply(content.properties),
     )
-    return header, volume.created_ms
+    return VolumeSource(header, volume.created_ms, snapshot.rescued_epoch if snapshot else 0)
 
 
 def describe_finished_backup(backup: pb.Backup) -> BackupHeader:
