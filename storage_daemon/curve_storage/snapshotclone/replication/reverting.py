@@ -44,11 +44,20 @@ async def preserve(local: LocalVolumes, point: Point) -> None:
     """
     await return_to(local, point)
     # Leave out the volumes that could not be reverted because they are not part of the point.
-    if members := [each for each in local.record.active.values() if local.content(each) == AtPoint(point.label.id)]:
-        name = f"diverged-{datetime.fromtimestamp(point.label.taken_ms // 1000, UTC):%Y%m%d-%H%M%S}"
-        await local.take_snapshots(
-            f"{name}-{point.label.id.nonce}", members, {DIVERGED_LABEL: local.name}, AtPoint(point.label.id)
-        )
+    marks = {
+        each: mark
+        for each in local.record.active.values()
+        if isinstance(mark := local.content(each), AtPoint) and mark.point == point.label.id
+    }
+    if not marks:
+        return
+    # The snapshots need the same mark on all volumes. That of a rescued volume wins, so that it is still distrusted.
+    content = max(marks.values(), key=lambda each: each.nonce)
+    for member, mark in marks.items():
+        if mark != content:
+            await holding.mark(local, member, content)
+    name = f"diverged-{datetime.fromtimestamp(point.label.taken_ms // 1000, UTC):%Y%m%d-%H%M%S}"
+    await local.take_snapshots(f"{name}-{point.label.id.nonce}", marks, {DIVERGED_LABEL: local.name}, content)
 
 
 async def return_to(local: LocalVolumes, point: Point) -> None:
@@ -63,7 +72,7 @@ async def roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
     # A volume can be rolled back only to a snapshot of its own. That of a volume that was created again is not.
     if snapshot.volume_id != member.volume_id:
         await revert(local, member, point)
-    elif local.content(member) != AtPoint(point.label.id):
+    elif local.content(member) != _describe_content(member, point):
         content = Reverting(secrets.token_hex(4))
         await holding.mark(local, member, content)
         reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=snapshot.sn)
@@ -72,7 +81,7 @@ async def roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
                 snapshot=reference, request_id=f"revert-{content.nonce}", holder=local.encode_holder(content)
             )
         )
-        await holding.mark(local, member, AtPoint(point.label.id))
+        await holding.mark(local, member, _describe_content(member, point))
 
 
 async def revert(local: LocalVolumes, member: Member, point: Point | None) -> None:
@@ -81,7 +90,7 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
     This rewrites the changed blocks. That is slower than `roll_back`, but does not leave the volume reading through one
     more snapshot.
     """
-    content = AtPoint(point.label.id) if point else Empty()
+    content = _describe_content(member, point) if point else Empty()
     if local.content(member) == content:
         return
     # A snapshot that an interrupted revert has left would keep every block that is overwritten below.
@@ -101,6 +110,11 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
                     await local.label_lost(member, LostRanges.parse(content_of_point.lost))
                     await blocks.write(volume, content_of_point.extents)
     await holding.mark(local, member, content)
+
+
+def _describe_content(member: Member, point: Point) -> AtPoint:
+    """Return the mark of a volume that equals its snapshot in a point, which a rescue may have damaged."""
+    return AtPoint(point.label.id, "rescued" if point.snapshots[member.uid].predates_rescue else "")
 
 
 async def _invert(base: SnapshotReader, changes: AsyncIterable[ChunkChange]) -> AsyncIterable[ChunkChange]:
