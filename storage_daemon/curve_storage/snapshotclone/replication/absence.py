@@ -5,7 +5,8 @@ is left out in two cases:
 
 - It is in the base, and has been unavailable for GRACE_SECONDS. New points then *carry* its snapshot from the base, so
   the standby keeps that content, and later needs only the changes since. Those points are not consistent across all
-  volumes, so both sites also keep the last one that was.
+  volumes, so both sites also keep the last one that was. Nothing is carried while the standby needs a full copy, for
+  which the snapshot would have to be read. The standby then retains its copy of the volume.
 - It is not in the base, and is unavailable or is being restored from a backup. Its full copy would delay every point.
 """
 
@@ -74,10 +75,10 @@ class Absences:
         members = self._local.record.active
         return {uid: base.snapshots[uid] for uid in left_out if base and _is_in(base, members[uid])}
 
-    def find_unsendable(self, base: Point | None) -> frozenset[PointId]:
+    def find_unsendable(self, base: Point | None, *, is_full_copy: bool) -> frozenset[PointId]:
         """Return the points after the base that cannot be uploaded, because they need a volume that is left out."""
         left_out = self.find_left_out(base).keys() & self.refusals.keys()
-        in_base = {uid: each.sn for uid, each in self.find_carried(left_out, base).items()}
+        in_base = {uid: each.sn for uid, each in self.find_carried(left_out, None if is_full_copy else base).items()}
         return frozenset(
             key
             for key, point in self._local.points.items()

@@ -117,6 +117,10 @@ class Runner:
         return self.local.points[max(common)] if common else None
 
     @property
+    def _peer_needs_full_copy(self) -> bool:
+        return self.peer is not None and self.peer.needs_full_copy
+
+    @property
     def _seconds_until_due(self) -> float:
         return self._schedule.seconds_until_due(self.local.record.settings.interval_seconds)
 
@@ -168,7 +172,8 @@ class Runner:
             is_forced=record.settings.is_forced,
             is_deleting=record.settings.is_deleting,
             busy_points=site_facts.find_busy_points(local),
-            unsendable_points=self.absences.find_unsendable(self._base),
+            unsendable_points=self.absences.find_unsendable(self._base, is_full_copy=self._peer_needs_full_copy)
+            | site_facts.find_points_with_abandoned_volumes(local),
             has_unavailable_volume=not self.absences.refusals.keys().isdisjoint(record.active),
             # The replication *holds* a volume, as at a standby, so that no node can write to it.
             is_held=any(map(local.is_held, record.members)),
@@ -378,7 +383,8 @@ class Runner:
                 self._schedule.note_taken(began)
             case actions.Send():
                 self.exchange.check_read()
-                self._check_rescue_accepted()
+                sent = local.points[action.point]
+                self._check_rescue_accepted(sent)
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
                 self.transfer = sender = Sender(local, self.bucket, self._transfer_state, self._note_progress)
@@ -388,7 +394,7 @@ class Runner:
                 offer = await sender.send(action, was_repaired=was_repaired)
                 # An upload waits during an outage, so it may have read its remainder from the survivor of a rescue.
                 await local.observe()
-                self._check_rescue_accepted()
+                self._check_rescue_accepted(sent)
                 self.exchange.uploaded = offer
             case actions.Publish(state):
                 await self.exchange.publish(state)
@@ -420,9 +426,10 @@ class Runner:
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
 
-    def _check_rescue_accepted(self) -> None:
-        if self.peer and self.peer.points:
-            site_facts.check_rescue_accepted(self.local)
+    def _check_rescue_accepted(self, point: Point) -> None:
+        # A standby that has nothing to lose gets its first copy nevertheless.
+        if self.peer and (self.peer.points or self.peer.incomplete):
+            site_facts.check_rescue_accepted(self.local, point)
 
     def _confirm_if_idle(self, reading: Reading) -> bool:
         """Confirm the newest point if both sites have it and a new one would equal it. Return whether that is so."""
@@ -445,7 +452,7 @@ class Runner:
         point = await local.reserve_point(number)
         base = self._base
         left_out = self.absences.find_left_out(base)
-        carried = self.absences.find_carried(left_out, base)
+        carried = self.absences.find_carried(left_out, None if self._peer_needs_full_copy else base)
         members = [each for uid, each in local.record.active.items() if uid not in left_out or uid in carried]
         taken_ms = int(self._clock.wall() * 1000)
         await local.take_point(point, taken_ms, members, check_marks=False, carried=carried.values())

@@ -65,10 +65,20 @@ def needs_full_copy(local: LocalVolumes, base: Point | None) -> bool:
     return local.record.settings.role == "standby" and any(each.predates_rescue for each in snapshots)
 
 
-def check_rescue_accepted(local: LocalVolumes) -> None:
-    """Refuse to send while a volume may have lost writes in a rescue, because the other site may still have those."""
-    volumes = (local.volumes.get(each.volume_id) for each in local.record.active.values())
-    if rescued := [each.path for each in volumes if each is not None and each.rescued_ms]:
+def find_points_with_abandoned_volumes(local: LocalVolumes) -> frozenset[PointId]:
+    """Return a primary's points that have a rescued volume which has left, such as one that a restore has replaced.
+
+    Such a point is not sent, so that the standby retains its intact copy of that volume.
+    """
+    if local.record.settings.role != "primary":
+        return frozenset()
+    abandoned = local.rescued - {each.volume_id for each in local.record.active.values()}
+    return frozenset(key for key, point in local.points.items() if not abandoned.isdisjoint(point.label.volumes))
+
+
+def check_rescue_accepted(local: LocalVolumes, point: Point) -> None:
+    """Refuse to send a point that may have lost writes in a rescue, because the other site may still have those."""
+    if rescued := [each.volume_path for each in point.snapshots.values() if each.volume_id in local.rescued]:
         raise FailedPrecondition(
             "cannot send a recovery point: the volume was rescued, and the other site may have writes that it lacks",
             where=rescued[0],

@@ -87,6 +87,7 @@ class LocalVolumes:
 
     Attributes:
         volumes: The members' volumes that are not deleted, by ID.
+        rescued: The IDs of the members' volumes, including deleted ones, whose rescue has not been accepted.
         points: The complete points.
         incomplete: At a standby, the newest point if snapshots of it are missing, for example with a lost volume.
         diverged: The diverged snapshots of the members' volumes.
@@ -100,6 +101,7 @@ class LocalVolumes:
         self.record = record
         self.name = record.settings.name
         self.volumes: dict[int, Volume] = {}
+        self.rescued: set[int] = set()
         self.points: dict[PointId, Point] = {}
         self.incomplete: Point | None = None
         self.diverged: list[Snapshot] = []
@@ -134,6 +136,7 @@ class LocalVolumes:
     async def observe(self) -> None:
         """Read the volumes and their snapshots from the MDS."""
         volumes = dict[int, Volume]()
+        rescued = set[int]()
         groups = defaultdict[str, list[Snapshot]](list)
         diverged: list[Snapshot] = []
         for member in self.record.members:
@@ -141,6 +144,8 @@ class LocalVolumes:
             with suppress(NotFound):
                 if not (volume := await self.context.get_volume(reference)).deleted_ms:
                     volumes[volume.id] = volume
+                if volume.rescued_ms:
+                    rescued.add(volume.id)
                 for each in (await self._mds.snapshots.List(snapshots_pb2.ListRequest(volume=reference))).snapshots:
                     if each.labels.get(SITE_LABEL) == self.record.settings.id:
                         groups[each.group].append(each)
@@ -153,6 +158,7 @@ class LocalVolumes:
         if await get_restore_time(self.context) != self._restored_ms:
             raise Unavailable("the cluster's metadata was restored, and the replication is being loaded again")
         self.volumes = volumes
+        self.rescued = rescued
         self.diverged = diverged
         self.points = {each.label.id: each for each in points if len(each.snapshots) == len(each.label.volumes)}
         self.incomplete = self._find_incomplete(points) if self.record.settings.role == "standby" else None
