@@ -12,12 +12,20 @@ from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.standby_content import AtPoint
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.snapshotclone.replication import blocks
+from curve_storage.snapshotclone.replication import absence, blocks
 from curve_storage.snapshotclone.replication.format import Changes
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.units import GiB, MiB
 from tests.simulation.cluster.two_sites import NAME, Site, sites
-from tests.simulation.scenarios.test_replication import FIRST, SECOND, heal, replicating, write_at_once
+from tests.simulation.scenarios.test_replication import (
+    FIRST,
+    SECOND,
+    THIRD,
+    heal,
+    lose_snapshot,
+    replicating,
+    write_at_once,
+)
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -152,3 +160,103 @@ def test_rescued_primary_sends_a_volume_that_ends_inside_a_segment() -> None:
         accept(a)
         a.write(data="b...")
         b.until(lambda: b.read_point() == {"data": "baaa"}, 60, 2)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_rescued_volume_that_is_replaced_does_not_overwrite_its_intact_copy(is_deleted: bool) -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(a)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        copies = {key: b.path(key) for key in SECOND}
+        rescue(a)
+        a.until(lambda: "curve rescue --accept" in a.status().message)
+        # This is what a restore of the PVCs from a backup does.
+        for key, content in THIRD.items():
+            a.do(a.admin.create(f"/new-{key}", content))
+        a.apply(volumes=[pb.VolumeSpec(key=key, volume=mds_pb2.VolumeRef(path=f"/new-{key}")) for key in THIRD])
+        for key in FIRST if is_deleted else ():
+            a.do(a.admin.delete(f"/{key}", keep_snapshots=True))
+        b.wait_for_point(**THIRD)
+        assert {key: b.do(b.admin.read(path)) for key, path in copies.items()} == SECOND
+
+
+def test_forced_demotion_preserves_rescued_volumes_whose_point_has_no_snapshots(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def fail(*_: object, **__: object) -> None:
+        raise Unavailable("the snapshot took too long")
+
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        with monkeypatch.context() as patch:
+            write_at_once(a, SECOND)
+            a.until(a.data_objects)
+            patch.setattr(LocalVolumes, "take_point", fail)
+            b.until(lambda: get_local(b).incomplete)
+            a.stop()
+            b.store.away = True
+            stop_survivor(b)
+            rescue(b)
+        # After a restart, the standby does not know whether the other site has the point.
+        b.stop()
+        b.start()
+        b.demote(force=True)
+        assert sorted(b.do(b.admin.read(f"{each.path}@{each.name}")) for each in b.status().diverged) == sorted(
+            [*FIRST.values(), *SECOND.values()]
+        )
+
+
+def lose_snapshots_of(site: Site, key: str) -> None:
+    """Make all points of a standby incomplete, as the loss of one volume does, and restart its service."""
+    path = site.path(key)
+    site.stop()
+    while names := [each for each in site.snapshots() if each.startswith(f"{path}@")]:
+        lose_snapshot(site, names[0])
+    site.start()
+
+
+def test_rescued_primary_does_not_overwrite_what_is_left_of_an_incomplete_point() -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(a)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        path = b.path("data")
+        rescue(a)
+        lose_snapshots_of(b, "log")
+        b.sleep(40)
+        assert SECOND["data"] in [b.do(b.admin.read(each)) for each in b.snapshots() if each.startswith(f"{path}@")]
+
+
+def test_volume_that_was_rolled_back_to_a_damaged_point_receives_that_point_again() -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        stop_survivor(b)
+        write_at_once(a, SECOND)
+        a.wait_for_point(**SECOND)
+        b.store.away = True
+        rescue(b)
+        lose_snapshots_of(b, "log")
+        b.demote(force=True)
+        b.store.away = False
+        b.until(lambda: get_local(b).points, 200, 2)
+        b.sleep(1)
+        assert b.read_point() == SECOND
+
+
+def test_rescued_standby_gets_its_full_copy_while_a_volume_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(absence, "GRACE_SECONDS", 10)
+    with sites(chunkservers=3) as (a, b):
+        machine = a.add_pool("other")
+        a.do(a.admin.create("/data", "aaaa"))
+        a.do(a.admin.create("/cache", "aaaa", pool="other"))
+        b.apply(pb.ROLE_STANDBY)
+        a.apply(pb.ROLE_PRIMARY, "data", "cache", interval_seconds=5)
+        b.wait_for_point(data="aaaa", cache="aaaa")
+        a.world.kill(machine.process, power=False)
+        stop_survivor(b)
+        a.write(data="bbbb")
+        b.wait_for_point(data="bbbb", cache="aaaa")
+        rescue(b)
+        b.until(lambda: b.read_point().get("data") == "bbbb", 300, 5)
+        assert [b.do(b.admin.read(each.path)) for each in b.status().retained] == ["aaaa"]
+        machine.process.start()
+        b.wait_for_point(data="bbbb", cache="aaaa")
