@@ -111,8 +111,8 @@ MIGRATION_KEY = "csi.curve.io/migration"
 """The key of a label and of an annotation of `kubectl curve migrate`.
 
 The label marks a PVC's old PersistentVolumes and temporary objects. The annotation of the PersistentVolume that is
-being replaced holds the record of the migration until that has ended. That of a StatefulSet or Deployment that the
-command has stopped says how to start it again.
+being replaced holds the record of the migration until that has ended. The label of a StatefulSet or Deployment that
+the command has stopped says how to start it again.
 """
 MIGRATION_SOURCE_KEY = "csi.curve.io/migration-source"
 """The annotation of a migration's temporary PVC for the copy, which names the PersistentVolume that is copied."""

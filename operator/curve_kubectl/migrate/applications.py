@@ -1,7 +1,8 @@
 """Find the PVCs that a command names, and the workloads that it stops and starts for them. This performs no I/O.
 
 An *application* is a set of PVCs that switch to their new volumes during one stop, with the StatefulSets and
-Deployments that use them. While the command has stopped a workload, an annotation of it says how to start it again.
+Deployments that use them. While the command has stopped a workload, a label of it says how to start it again. An
+annotation would not do, because `kubectl rollout undo` restores those that a Deployment had with an earlier revision.
 """
 
 from __future__ import annotations
@@ -12,9 +13,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-import msgspec
-
-from curve_kube.objects.decoding import decode
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
@@ -171,26 +169,30 @@ def _explain_omission(name: str, objects: NamespaceObjects, is_shared: bool | No
     return "it needs no shared file system. To move it there anyway, name it as pvc/NAME"
 
 
-class Stop(msgspec.Struct, frozen=True, omit_defaults=True):
+class Stop(NamedTuple):
     """What a workload had before the command stopped it. `deletes_claims` stands for `whenScaled: Delete`."""
 
     replicas: int
-    deletes_claims: bool = False
+    deletes_claims: bool
+
+    @property
+    def label(self) -> str:
+        return f"{self.replicas}-replicas" + ("-delete-when-scaled" if self.deletes_claims else "")
 
 
 def is_stopped(workload: Workload) -> bool:
     """Return whether a command has stopped a workload, and has not finished starting it again."""
-    return MIGRATION_KEY in workload.metadata.annotations
+    return MIGRATION_KEY in workload.metadata.labels
 
 
 def _read_stop(workload: Workload) -> Stop:
-    try:
-        return decode(workload.metadata.annotations[MIGRATION_KEY].encode(), Stop)
-    except msgspec.MsgspecError as error:
+    match = re.fullmatch(r"(\d+)-replicas(-delete-when-scaled)?", workload.metadata.labels[MIGRATION_KEY])
+    if match is None:
         raise InvalidArgument(
-            f"cannot read the annotation {MIGRATION_KEY} of {describe(workload)}: {error}",
-            todo="Remove the annotation, and scale the workload yourself",
-        ) from None
+            f"cannot read the label {MIGRATION_KEY} of {describe(workload)}",
+            todo="Remove the label, and scale the workload yourself",
+        )
+    return Stop(int(match[1]), bool(match[2]))
 
 
 def _deletes_claims(workload: Workload) -> bool:
@@ -208,9 +210,25 @@ def plan_stop(workload: Workload) -> Manifest | None:
         return None
     stop = _read_stop(workload) if is_stopped(workload) else Stop(workload.spec.replicas, _deletes_claims(workload))
     return {
-        "metadata": {"annotations": {MIGRATION_KEY: msgspec.json.encode(stop).decode()}},
+        "metadata": {"labels": {MIGRATION_KEY: stop.label}},
         "spec": {"replicas": 0, **(_when_scaled("Retain") if _deletes_claims(workload) else {})},
     }
+
+
+def find_stalled_pod(workload: Workload, pods: Sequence[Pod]) -> Pod | None:
+    """Return the pod that a stopped StatefulSet must delete next, if it would wait for that pod to become ready.
+
+    With the policy OrderedReady, it does so while a pod with a lower ordinal is not ready either. The last members of a
+    database that has lost its quorum never become ready.
+    """
+    is_scaled_down = workload.spec.replicas == 0 and workload.status.observed_generation == workload.metadata.generation
+    if not (isinstance(workload, StatefulSet) and is_scaled_down):
+        return None
+    # The names differ only in their ordinals.
+    own = sorted((each for each in pods if owns(workload, each)), key=lambda each: (len(each.name), each.name))
+    if not own or own[-1].is_ready or own[-1].is_deleting or all(each.is_ready for each in own[:-1]):
+        return None
+    return own[-1]
 
 
 def plan_restart(workload: Workload) -> Manifest | None:

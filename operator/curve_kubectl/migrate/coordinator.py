@@ -17,7 +17,15 @@ from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.workloads import Workload
 from curve_kubectl.client import Kubectl
-from curve_kubectl.migrate.applications import Application, describe, is_stopped, owns, plan_restart, plan_stop
+from curve_kubectl.migrate.applications import (
+    Application,
+    describe,
+    find_stalled_pod,
+    is_stopped,
+    owns,
+    plan_restart,
+    plan_stop,
+)
 from curve_kubectl.migrate.migrator import HOW_TO_CONTINUE, Goal, Migrator, report
 from curve_kubectl.migrate.state import Request
 from curve_operator import names
@@ -28,7 +36,7 @@ T = TypeVar("T")
 
 _MANAGER: Final = "curve-migrate"
 _GUARD_SECONDS = 2.0
-"""How often a stopped workload is checked for replicas that something has added."""
+"""How often a stopped workload is checked for replicas that something has added, or that it does not delete."""
 
 
 def _run_all(function: Callable[[T], object], items: Iterable[T], threads: int) -> list[CurveError]:
@@ -140,6 +148,7 @@ class Coordinator:
                 for workload in workloads:
                     with suppress(CurveError):
                         self._stop(workload)
+                        self._delete_stalled_pod(workload)
 
         for workload in workloads:
             with _scaling(workload):
@@ -182,6 +191,12 @@ class Coordinator:
                 self._report(workload, text)
                 return
 
+    def _delete_stalled_pod(self, workload: Workload) -> None:
+        current = self._read(workload)
+        if current and current.status.replicas > 1 and (pod := find_stalled_pod(current, self._user.list(Pod))):
+            self._report(workload, f"deleting the pod {pod.name}, for whose readiness the StatefulSet would wait")
+            self._user.call(lambda kube: kube.delete(Pod, pod.name, pod.namespace, uid=pod.uid))
+
     def _restart(self, workload: Workload) -> None:
         while (current := self._read(workload)) and is_stopped(current):
             if patch := plan_restart(current):
@@ -192,7 +207,7 @@ class Coordinator:
             manifest = self._user.get_manifest(type(workload), workload.name) or {}
             managers = manifest.get("metadata", {}).get("managedFields", [])
             others = [each for each in managers if each.get("manager") != _MANAGER]
-            self._patch(current, {"metadata": {"annotations": {MIGRATION_KEY: None}, "managedFields": others}})
+            self._patch(current, {"metadata": {"labels": {MIGRATION_KEY: None}, "managedFields": others}})
 
     def _read(self, workload: Workload) -> Workload | None:
         return self._user.get(type(workload), workload.name)

@@ -18,6 +18,8 @@ from curve_kubectl.migrate.applications import (
     Application,
     NamespaceObjects,
     describe,
+    find_stalled_pod,
+    is_stopped,
     owns,
     parse_subject,
     plan_restart,
@@ -89,6 +91,40 @@ def test_stop_keeps_the_claims_and_the_restart_restores_what_the_workload_had_at
         assert manifest["spec"] == {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}}
     merge(manifest, plan_restart(from_manifest(StatefulSet, manifest)))
     assert manifest["spec"] == original and plan_restart(from_manifest(StatefulSet, manifest)) is None
+
+
+def test_stop_leaves_no_annotation_that_a_rollback_would_restore() -> None:
+    """A ReplicaSet keeps the annotations of its Deployment, and `kubectl rollout undo` replaces those with them."""
+    manifest: dict[str, Any] = {"metadata": {"annotations": {}}, "spec": {"replicas": 2}}
+    merge(manifest, plan_stop(from_manifest(Deployment, manifest)))
+    assert is_stopped(from_manifest(Deployment, manifest)) and not manifest["metadata"]["annotations"]
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"),
+    [
+        ({0: "unready", 9: "ready", 10: "unready"}, "web-10"),
+        ({0: "unready", 1: "ready"}, None),
+        ({0: "ready", 1: "unready"}, None),
+        ({0: "unready", 1: "unready", 2: "deleting"}, None),
+    ],
+)
+def test_pod_is_deleted_in_its_turn_only_if_the_stateful_set_would_wait_for_it(
+    states: dict[int, str], expected: str | None
+) -> None:
+    def build_pod(ordinal: int, state: str) -> Pod:
+        metadata = {"name": f"web-{ordinal}", "ownerReferences": [{"uid": "1", "controller": True}]}
+        metadata |= {"deletionTimestamp": "now"} if state == "deleting" else {}
+        conditions = [{"type": "Ready", "status": str(state == "ready")}]
+        return from_manifest(Pod, {"metadata": metadata, "status": {"conditions": conditions}})
+
+    def find(replicas: int, generation: int) -> str | None:
+        manifest = {"metadata": {"uid": "1", "generation": generation}, "spec": {"replicas": replicas}}
+        workload = from_manifest(StatefulSet, manifest | {"status": {"observedGeneration": 1}})
+        pod = find_stalled_pod(workload, [build_pod(*each) for each in states.items()])
+        return pod and pod.name
+
+    assert (find(0, 1), find(11, 1), find(0, 2)) == (expected, None, None)
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Running", "Failed", "Succeeded"])
