@@ -253,6 +253,11 @@ states:
     findings: [claim_migrating]
     remedy: Repeat `kubectl curve migrate`, or run `kubectl curve migrate pvc/NAME --back-to PV`
     tests: [tests/integration/operator/test_migrate_command.py::test_migration_survives_an_interruption_after_every_step_and_can_be_taken_back]
+  - state: The last pass of a migration does not begin
+    waits_for: A node that does not answer, where a deleted pod may still write
+    findings: [claim_migrating]
+    remedy: Bring the node back, or power it off and give it the out-of-service taint
+    tests: [tests/integration/operator/test_migrate_command.py::test_copy_waits_for_a_node_that_does_not_answer_until_it_is_out_of_service]
 
   Snapshots, backups and standby sites:
   - state: A schedule takes no more snapshots

@@ -86,7 +86,7 @@ target.mkdir()
 os.link(source / "file", source / "link")
 os.setxattr(source / "file", "user.note", b"a")
 for change in ("chmod 600 file", "chown 7 file", "rm link; cp -a file link", "touch new", "echo more >> file"):
-    copier.copy_tree(source, target)
+    copier.copy_tree(source, target, ".state")
     os.system(f"cd {target}; {change}")
     try:
         copier.verify_metadata(source, target)
@@ -127,6 +127,11 @@ def interrupt_migration(shop: Namespace, subject: str, to_class: str = STORAGE_C
             shop.wait("pod created", lambda: "-copy" in shop.kubectl(*pods), 300, every=1)
         finally:
             process.kill()
+
+
+def await_first_pass(shop: Namespace) -> None:
+    logs = ("logs", f"--selector={MIGRATION_KEY}", "--tail=1")
+    shop.wait("first pass made", lambda: READY_REPORT in Namespace(NAMESPACE).kubectl(*logs), 300, every=2)
 
 
 def await_clean_up(shop: Namespace) -> None:
@@ -177,6 +182,8 @@ def test_namespace_with_a_nearly_full_claim_of_a_chart_moves_after_a_cancellatio
     before = run(f"echo later > /data/later{DESCRIBE}")
     run_plugin(shop, "migrate", "namespace/shop", "--to-class", STORAGE_CLASS)
     assert run(DESCRIBE) == before and volume_of(shop) != "old-data"
+    # `kubectl rollout undo` would give the annotations of a ReplicaSet back to the Deployment.
+    assert all(MIGRATION_KEY not in each["metadata"]["annotations"] for each in shop.get("replicasets")["items"])
     for version, size in (("1.0.0", "64Mi"), ("1.0.1", "64Mi"), ("1.0.1", "2Gi")):
         upgrade(version, STORAGE_CLASS, size)
 
@@ -187,22 +194,27 @@ def test_second_volume_for_a_csi_handle_does_not_disturb_the_application(shop: N
         shop.wait("line written", lambda: int(shop.run("writer", "wc -l < /data/log")) > before, 30)
         return before
 
-    def has_first_pass() -> bool:
-        return READY_REPORT in Namespace(NAMESPACE).kubectl("logs", f"--selector={MIGRATION_KEY}", "--tail=1")
-
     write = "trap exit TERM; while :; do echo line >> /data/log; sync /data/log; sleep 0.2; done"
     shop.add(claim("data"), pod("writer", "data", write))
     shop.run("writer", "head -c 20M /dev/urandom > /data/idle; chown 999 /data/idle; cksum /data/idle > /data/sum")
     old = volume_of(shop)
     interrupt_migration(shop, "pvc/data", XFS_CLASS)
-    shop.wait("first pass made", has_first_pass, 300, every=2)
+    await_first_pass(shop)
+    # The second volume must not take the data with it, even if an administrator mistakes it for an old volume.
+    (alias,) = (each for each in shop.kubectl("get", "pv", "--output=name").split() if "/migrate-" in each)
+    shop.kubectl("patch", alias, '--patch={"spec": {"persistentVolumeReclaimPolicy": "Delete"}}')
+    Namespace(NAMESPACE).kubectl("delete", "pods,pvc", f"--selector={MIGRATION_KEY}", timeout=180)
+    shop.kubectl("wait", alias, "--for=jsonpath={.status.phase}=Released")
+    await_writes()
+    # A provisioner adds its finalizer to a volume that it will delete.
+    assert not any("provisioner" in each for each in shop.get(alias)["metadata"]["finalizers"])
     run_plugin(shop, "migrate", "pvc/data", "--cancel")
     await_clean_up(shop)
     await_writes()
     assert volume_of(shop) == old
 
     interrupt_migration(shop, "pvc/data", XFS_CLASS)
-    shop.wait("first pass made", has_first_pass, 300, every=2)
+    await_first_pass(shop)
     lines = await_writes()
     shop.kubectl("delete", "pod", "writer", timeout=180)
     progress = plugin.error("migrate", "pvc/data", "--to-class", XFS_CLASS, status=0)
@@ -301,6 +313,49 @@ def test_raw_device_moves_only_to_a_class_with_its_sector_size(shop: Namespace, 
     plugin.run("migrate", "pvc/data", "--to-class", XFS_CLASS, "--node", shop.nodes()[1].name)
     assert volume_of(shop) != old
     assert run_once(shop, "cksum /dev/data", block=True) == before
+
+
+def test_last_pass_waits_for_a_pod_that_was_deleted_by_force_on_a_node_that_is_cut_off(
+    shop: Namespace, plugin: Plugin
+) -> None:
+    node = shop.nodes()[2]
+    directory = add_directory_volume(shop, "data", 2)
+    # The file is hardly ever open, and the shell ignores SIGTERM, so it writes until it is killed.
+    writer = pod("writer", "data", "while :; do echo line >> /data/log; sleep 0.2; done")
+    writer["spec"]["terminationGracePeriodSeconds"] = 30
+    shop.add(claim("data", storage_class=OLD_CLASS), writer)
+    shop.run("writer", "true")
+    command = ("migrate", "pvc/data", "--to-class", STORAGE_CLASS)
+    interrupt_migration(shop, "pvc/data")
+    await_first_pass(shop)
+    shop.node(node.name).partition()
+    try:
+        shop.kubectl("delete", "pod", "writer", "--force")
+        Namespace(NAMESPACE).kubectl("delete", "pods", f"--selector={MIGRATION_KEY}", "--force")
+        error = plugin.error(*command, "--timeout=1", status=4)
+        assert f"kubectl taint node {node.name} node.kubernetes.io/out-of-service" in error
+    finally:
+        shop.node(node.name).heal()
+    run_plugin(shop, *command)
+    assert run_once(shop, "cat /data/log") == (directory / "log").read_text()
+
+
+def test_stateful_set_whose_pods_are_not_ready_is_stopped(shop: Namespace) -> None:
+    text = (REPOSITORY / EXAMPLE).read_text().replace("busybox:1.36", catalog.WORKLOAD)
+    manifest = yaml.safe_load(text.replace(STORAGE_CLASS, OLD_CLASS))
+    probe = {"exec": {"command": ["test", "!", "-e", "/tmp/no-quorum"]}, "periodSeconds": 2, "timeoutSeconds": 10}
+    manifest["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] = probe
+    pods = ("web-0", "web-1")
+    for node, name in enumerate(pods):
+        add_directory_volume(shop, f"data-{name}", node)
+    shop.apply(manifest)
+    shop.kubectl("rollout", "status", "statefulset/web", "--timeout=5m", timeout=330)
+    for name in pods:
+        shop.run(name, "touch /tmp/no-quorum")
+    shop.kubectl("wait", "pods", "--all", "--for=condition=Ready=false", "--timeout=100s")
+    run_plugin(shop, "migrate", "statefulset/web", "--to-class", STORAGE_CLASS, "--timeout=120")
+    shop.kubectl("rollout", "status", "statefulset/web", "--timeout=5m", timeout=330)
+    assert [shop.run(name, "cat /data/log") for name in pods] == ["started\n" * 2] * 2
 
 
 def test_verification_detects_changed_metadata(shop: Namespace) -> None:

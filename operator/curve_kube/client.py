@@ -15,6 +15,7 @@ import msgspec
 from curve_kube import paging, responses
 from curve_kube.connection import Body, Connection, Request
 from curve_kube.objects import decoding
+from curve_kube.objects.core import Node
 from curve_kube.objects.meta import KubeObject, Manifest, Resource
 from curve_kube.responses import MAX_OBJECT_BYTES, Expired, Status
 from curve_kube.selectors import EVERYTHING, Selector
@@ -49,6 +50,10 @@ class WatchEvent(Generic[K]):
 class _RawEvent(msgspec.Struct):
     type: str
     object: msgspec.Raw
+
+
+class _RunningPods(msgspec.Struct):
+    items: list[msgspec.Raw] | None
 
 
 class KubeClient:
@@ -115,6 +120,13 @@ class KubeClient:
         except NotFound:
             return None
         return decoding.require_complete(decoding.from_json(KubeObject, body))
+
+    async def list_running_pods(self, node: str) -> builtins.list[KubeObject]:
+        """Ask a node's kubelet for the metadata of the pods that run there, even if their objects have been deleted."""
+        path = f"{subresource_path(Node, node, '', 'proxy')}/runningpods/"
+        body = await self._read(Request("GET", path, headers=_headers()))
+        items = decoding.parse(body, _RunningPods).items or []
+        return [decoding.require_complete(decoding.from_json(KubeObject, bytes(each))) for each in items]
 
     async def _discover(self, group: str, kind: str) -> Resource:
         """Ask the API server under which names it offers a kind. Raises NotFound."""

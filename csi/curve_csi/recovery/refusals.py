@@ -32,7 +32,6 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 from curve_storage.untrusted import shell_word
 
-OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
 FORCE_DETACH_SECONDS: Final = 360.0
 """Seconds for which Kubernetes waits before it detaches a volume by force from a node that is not ready."""
 
@@ -155,7 +154,7 @@ class RefusalRecovery:
         ):
             return ""
         node = await self._objects.node(holder.name)
-        if node is not None and any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints):
+        if node is not None and node.is_out_of_service:
             return "is out of service"
         if node is not None and node.is_ready:
             return ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec import field
 
@@ -16,6 +16,9 @@ from curve_kube.objects.meta import (
     Resource,
     is_true,
 )
+
+OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
+"""The key of the taint by which an administrator declares that a node is shut down."""
 
 
 class Taint(Record, frozen=True):
@@ -62,6 +65,10 @@ class Node(KubeObject, frozen=True):
     @property
     def is_ready(self) -> bool:
         return is_true(self.status.conditions, "Ready")
+
+    @property
+    def is_out_of_service(self) -> bool:
+        return any(each.key == OUT_OF_SERVICE for each in self.spec.taints)
 
 
 class Namespace(KubeObject, frozen=True):

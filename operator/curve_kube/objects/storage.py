@@ -137,10 +137,17 @@ class VolumeAttributesClass(KubeObject, frozen=True):
     driver_name: str = ""
 
 
+class DriverSpec(Record, frozen=True):
+    """The spec of a CSIDriver."""
+
+    attach_required: bool = True
+
+
 class CSIDriver(KubeObject, frozen=True):
     """The registration of a CSI driver."""
 
     resource: ClassVar[Resource] = Resource(_API, "CSIDriver", "csidrivers", is_namespaced=False)
+    spec: DriverSpec = field(default_factory=DriverSpec)
 
 
 class CSIStorageCapacity(KubeObject, frozen=True):

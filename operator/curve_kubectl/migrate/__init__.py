@@ -11,13 +11,14 @@ The old PersistentVolume is the *source*. A migration has four stages:
 4. The destination is reserved for the PVC's name, and only then is the PVC deleted and created again. If a controller
    creates the PVC first, Kubernetes binds that one to the destination too.
 
-If pods use the PVC, stage 1 leaves the source with it. The pod of stage 2 then makes a first pass while they run. The
-source is reserved for the temporary PVC when they have stopped, and the same pod then copies the last changes.
+If pods use the PVC, stage 1 leaves the source with it. A pod then makes a first pass while they run, and the source is
+reserved for the temporary PVC when they have stopped. The last pass always has a new pod, which is created only when
+`release` finds that no node has the source mounted any more.
 
 `applications` groups the PVCs that `command` names by their workloads, and `placement` chooses the nodes of local
 volumes. `coordinator` runs a `migrator` for each PVC, and stops and starts the workloads.
 
 `state` has the request, the record and the observed objects. `plan` chooses the next of the `steps` without I/O,
-through `stage_start`, `stage_copy`, `stage_switch` and `clean_up`, which use `checks` and `manifests`. `migrator`
-observes and acts, and `copier` with `contents` is the program of the pod.
+through `stage_start`, `stage_copy`, `stage_switch` and `clean_up`, which use `checks`, `release` and `manifests`.
+`migrator` observes and acts, and `copier` with `contents` is the program of the pod.
 """

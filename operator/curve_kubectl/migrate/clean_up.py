@@ -7,7 +7,7 @@ and is removed at the end. The temporary objects are kept as follows:
     source_claim   The PVC for reading the source             kept      kept        kept        removed
     target_claim   The PVC of the new volume                  kept      removed     kept        removed
     pod            The pod that copies                        kept      removed     kept        removed
-    binding_pod    An idle pod that triggers provisioning     kept      removed     kept        removed
+    binding_pod    An idle pod with the new volume            kept      removed     kept        removed
     alias_volume   A second PersistentVolume of the source    kept      kept        kept        removed
     alias_claim    Its PVC, for a first pass                  kept      kept        kept        removed
 

@@ -7,8 +7,7 @@ The same ctime does not prove that a file is unchanged. A write sets it when it 
 Most writes to a mapped page do not set it at all. Both need a file that is open for writing, however. The last pass
 therefore skips a file only if no process had it open for writing just before it was copied.
 
-What is known about the copies is kept only in memory. A new pod therefore compares everything, and never relies on an
-inode number or a time from another mount.
+The last pass has another pod, to which `save` and `load` hand on what is known about the copies.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ import ctypes
 import errno
 import fcntl
 import hashlib
-import mmap
+import json
 import os
 import signal
 import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,7 +28,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
-from curve_storage.errors import Corruption, FailedPrecondition
+from curve_storage.errors import Corruption
 from curve_storage.units import MiB
 
 _PAGE = 4096
@@ -43,7 +42,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Interrupted(Exception):
-    """A live pass ends early, because the application has stopped."""
+    """A live pass ends early, because its pod is being deleted."""
 
 
 class Version(NamedTuple):
@@ -59,6 +58,11 @@ class Version(NamedTuple):
     def from_status(cls, status: os.stat_result) -> Version:
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
+    @property
+    def stored(self) -> tuple[int, ...]:
+        """The fields that are the same in another mount, which may have another device number."""
+        return self[1:]
+
 
 @dataclass(slots=True)
 class _Copy:
@@ -66,13 +70,13 @@ class _Copy:
 
     Attributes:
         digests: By the number of a block of 1 MiB, the digest of the data that has been read from there.
-        version: The version that the original had before it was last copied completely.
+        version: The stored version that the original had before it was last copied completely.
         is_certain: Whether the original cannot have other data as long as it has that version.
     """
 
     inode: int
     digests: dict[int, bytes] = field(default_factory=dict)
-    version: Version | None = None
+    version: tuple[int, ...] = ()
     is_certain: bool = False
 
 
@@ -124,74 +128,26 @@ def list_files(root: Path, *, is_live: bool) -> Iterator[tuple[str, Version, int
 
 
 @contextmanager
-def _open_original(path: Path, flags: int = 0) -> Iterator[int]:
+def _open_original(path: Path) -> Iterator[int]:
     # The application may have replaced the file with a link, or with a pipe, which would block.
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | flags)
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         yield descriptor
     finally:
         os.close(descriptor)
 
 
-def _try_lease(descriptor: int) -> None:
-    """Take a read lease on a file, and give it up at once, because it holds up a writer that opens the file.
-
-    Raises BlockingIOError if a process has the file open or mapped for writing, and another OSError if that is unknown.
-    """
-    # Such a writer sends a signal. SIGURG is ignored, whereas the default would end this process.
-    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-
-
-def _has_no_writer(descriptor: int) -> bool:
-    """Return whether the kernel confirms that no process has a file open or mapped for writing."""
+def _is_settled(descriptor: int) -> bool:
+    """Return whether the kernel confirms that a file is durable, and that no process has it open or mapped to write."""
     try:
-        _try_lease(descriptor)
+        # A read lease holds up a writer that opens the file, so it is given up at once. Such a writer sends a signal.
+        # SIGURG is ignored, whereas the default would end this process.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        # If the device is lost, the next mount could otherwise show the same ctime with older data.
+        os.fsync(descriptor)
     except OSError:
-        return False
-    return True
-
-
-def has_known_writer(path: Path) -> bool:
-    """Return whether the kernel confirms that a process has a file open or mapped for writing."""
-    try:
-        with _open_original(path) as descriptor:
-            _try_lease(descriptor)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
-
-
-def check_storage(root: Path, paths: Iterable[str]) -> None:
-    """Raise FailedPrecondition unless a local file system still reaches its device. `paths` are its regular files.
-
-    One that has lost its device goes on listing its files from the cache. The application may have written through a
-    new mount since, and all files would seem unchanged.
-    """
-    try:
-        # This fails if the kernel has given up the file system.
-        with _open_original(root, os.O_DIRECTORY) as descriptor:
-            os.fsync(descriptor)
-        # The kernel may not have noticed yet.
-        any(_read_from_device(root / path) for path in paths)
-    except OSError as error:
-        raise FailedPrecondition(
-            f"cannot read the old volume, which may have been disconnected during the copy: {error}",
-            todo="Check its storage system. If this recurs, cancel the migration, and start it with --offline",
-        ) from error
-
-
-def _read_from_device(path: Path) -> bool:
-    """Read one page of a file past the cache. Return False if it has no data or does not allow that."""
-    try:
-        with _open_original(path, os.O_DIRECT) as descriptor, mmap.mmap(-1, _PAGE) as aligned:
-            # Btrfs falls back to the cache if the buffer has no page yet.
-            aligned[0] = 1
-            os.preadv(descriptor, [aligned], os.lseek(descriptor, 0, os.SEEK_DATA) // _PAGE * _PAGE)
-    except OSError as error:
-        if error.errno not in (errno.ENXIO, errno.EINVAL):
-            raise
         return False
     return True
 
@@ -228,6 +184,37 @@ class Contents:
         self._is_local = is_local
         self._copies: dict[str, _Copy] = {}
 
+    def save(self, path: Path) -> None:
+        """Write what is known to a file. The target must be durable, and must not change until `load` has read it."""
+        copies = {
+            name: [each.inode, each.version, each.is_certain, [(at, data.hex()) for at, data in each.digests.items()]]
+            for name, each in self._copies.items()
+        }
+        with path.open("w") as file:
+            json.dump(copies, file)
+
+    def load(self, path: Path) -> bool:
+        """Read and delete the file of `save`. Return False if it is missing or incomplete, so that nothing is known."""
+        try:
+            text = path.read_bytes()
+        except FileNotFoundError:
+            return False
+        # The file becomes wrong with the next change of the target, so no later pod may find it.
+        path.unlink()
+        directory = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+        try:
+            copies = json.loads(text)
+        except ValueError:
+            return False
+        for name, (inode, version, is_certain, digests) in copies.items():
+            known = {block: bytes.fromhex(each) for block, each in digests}
+            self._copies[name] = _Copy(inode, known, tuple(version), is_certain)
+        return True
+
     def update(self, files: Mapping[str, Version], report: Callable[[int], None], *, is_live: bool) -> None:
         """Give each file in the target the data, size and mtime of its original, or delete it if it has none.
 
@@ -239,16 +226,19 @@ class Contents:
         Raises:
             Corruption: The target does not return what was written to it.
         """
-        self._prune(files)
+        self.prune(files)
         for number, (path, copy) in enumerate(self._copies.items(), 1):
-            if copy.version != files[path] or not (is_live or copy.is_certain):
-                copy.version = None
+            if copy.version != files[path].stored or not (is_live or copy.is_certain):
+                copy.version = ()
                 with _tolerating_changes(is_live):
                     self._update_file(path, files[path], copy, partial(report, number), is_live=is_live)
-                    copy.version = files[path]
+                    copy.version = files[path].stored
 
-    def _prune(self, files: Mapping[str, Version]) -> None:
-        """Delete the copies without an original, and track each of the others under one of its names."""
+    def prune(self, files: Mapping[str, Version]) -> None:
+        """Delete the copies without an original, and track each of the others under one of its names.
+
+        Call this before anything creates files in the target. A new file can get the name and inode of a deleted one.
+        """
         copies = {}
         originals: dict[int, tuple[int, int]] = {}
         for path, status in walk(self._target):
@@ -272,7 +262,7 @@ class Contents:
             if not stat.S_ISREG(status.st_mode):
                 raise OSError(errno.ESTALE, "the file has been replaced during the copy", path)
             copy.is_certain = not is_live or (
-                self._is_local and Version.from_status(status) == version and _has_no_writer(original)
+                self._is_local and Version.from_status(status) == version and _is_settled(original)
             )
             if not (is_live or self._is_local):
                 # The cache may have pages from a live pass that another node has overwritten since.

@@ -4,7 +4,7 @@
 attempt on the same target. The last line of its output is the progress or the result.
 
 With `--live`, the application still writes to the source. The program then makes *live passes* until a file appears
-that says that the application has stopped, and only then the *last pass*. Without the option, that is the only pass.
+that tells it to stop, and saves what it has verified on the target. Without the option, it makes the *last pass*.
 
 rsync creates and deletes files, and copies all metadata. `contents` verifies and updates the data of the files that
 exist on both sides, because rsync would either trust their modification times or read both sides completely.
@@ -27,17 +27,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from curve_kubectl.migrate.contents import (
-    Contents,
-    Interrupted,
-    Version,
-    check_storage,
-    flush,
-    has_known_writer,
-    list_files,
-    walk,
-)
-from curve_kubectl.migrate.state import READY_REPORT, TOO_SMALL_REPORT
+from curve_kubectl.migrate.contents import Contents, Interrupted, Version, flush, list_files, walk
+from curve_kubectl.migrate.state import LIVE_OPTION, READY_REPORT, TOO_SMALL_REPORT
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace
 from curve_storage.units import MiB, format_quantity, format_size
 
@@ -100,11 +91,13 @@ def _refuse_size(cause: str, needed: int) -> NoSpace:
     return NoSpace(f"{TOO_SMALL_REPORT}: {cause}", todo=f"Cancel the migration, and start it with --size {enough}")
 
 
-def _run_rsync(source: Path, target: Path, *options: str, is_live: bool = False) -> Iterator[str]:
+def _run_rsync(
+    source: Path, target: Path, *options: str, is_live: bool = False, has_stopped: Callable[[], bool] = lambda: False
+) -> Iterator[str]:
     """Yield the lines of rsync's output. Raises CurveError with the first error that it has reported.
 
     While the source `is_live`, files change under rsync. Its errors are then left to the last pass, unless they would
-    certainly recur.
+    certainly recur. Raises Interrupted if `has_stopped` becomes true.
     """
     command = [*_RSYNC, *options, f"{source}/", f"{target}/"]
     cause = full = denied = ""
@@ -112,6 +105,9 @@ def _run_rsync(source: Path, target: Path, *options: str, is_live: bool = False)
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", env={**os.environ, "LC_ALL": "C"}
     ) as process:
         for line in process.stdout or ():
+            # The output is read to its end, which shows that none of rsync's processes writes any more.
+            if has_stopped():
+                process.terminate()
             if not line.startswith(("rsync", "file has vanished")):
                 yield line.rstrip("\n")
                 continue
@@ -124,6 +120,8 @@ def _run_rsync(source: Path, target: Path, *options: str, is_live: bool = False)
                 full = line.strip()
             if any(os.strerror(number) in line for number in (errno.EACCES, errno.EIO)):
                 denied = line.strip()
+    if has_stopped():
+        raise Interrupted
     if full:
         raise OSError(errno.ENOSPC, full)
     if denied or (process.returncode and not (is_live and process.returncode in _RSYNC_INCOMPLETE)):
@@ -140,20 +138,24 @@ def verify_metadata(source: Path, target: Path) -> None:
 
 
 class TreeCopy:
-    """Makes the directory `target` equal to `source`. Its methods raise CurveError or OSError."""
+    """Makes the directory `target` equal to `source`. Its methods raise CurveError or OSError.
 
-    def __init__(self, source: Path, target: Path) -> None:
+    `state` names the file in `target` through which one run tells the next what it has verified.
+    """
+
+    def __init__(self, source: Path, target: Path, state: str) -> None:
         self._source = source
         self._target = target
         self._progress = _Progress()
         self._is_local = _file_system_of(source) in _LOCAL_FILE_SYSTEMS
         self._contents = Contents(source, target, is_local=self._is_local)
-        self._has_made_live_pass = False
+        self._state = target / state
+        self._is_continued = self._contents.load(self._state)
         # The bytes without holes of each distinct file in the latest listing.
         self._allocated: dict[Version, int] = {}
 
     def follow(self, has_stopped: Callable[[], bool]) -> None:
-        """Make live passes until the application has stopped. Report when little is left for the last pass."""
+        """Make live passes until `has_stopped` is true, and save the state. Report when little is left to copy."""
         with suppress(Interrupted):
             for _ in range(_MAX_PASSES_UNTIL_READY):
                 if (seconds := self._time_live_pass(has_stopped)) < _SHORT_PASS_SECONDS:
@@ -164,6 +166,12 @@ class TreeCopy:
                 self._progress.announce("waiting for the application to stop")
                 _pause(max(_PAUSE_SECONDS, seconds), has_stopped)
                 seconds = self._time_live_pass(has_stopped)
+        self.save()
+
+    def save(self) -> None:
+        """Leave the state for the next run."""
+        self._sync_target()
+        self._contents.save(self._state)
 
     def _time_live_pass(self, has_stopped: Callable[[], bool]) -> float:
         started = time.monotonic()
@@ -172,10 +180,11 @@ class TreeCopy:
 
     def make_live_pass(self, has_stopped: Callable[[], bool], settle_seconds: float) -> None:
         """Copy and verify what the source holds while it changes. Raises Interrupted once `has_stopped` is true."""
-        self._has_made_live_pass = True
         # rsync must leave existing files alone, or `Contents` would no longer know what they hold.
-        self._copy(self._list(is_live=True), "--ignore-existing", is_live=True)
-        files = self._list(is_live=True)
+        files = self._list(is_live=True, has_stopped=has_stopped)
+        self._contents.prune(files)
+        self._copy(files, "--ignore-existing", is_live=True, has_stopped=has_stopped)
+        files = self._list(is_live=True, has_stopped=has_stopped)
         _pause(settle_seconds, has_stopped)
         self._sync_target()
         self._update(files, is_live=True, has_stopped=has_stopped)
@@ -186,14 +195,8 @@ class TreeCopy:
         With `require_files`, a source without a regular file is an error. On a node that does not have the data of a
         hostPath volume, the kubelet creates an empty directory.
         """
-        self._progress.prefix = ""
         self._progress.announce("copying what the new volume lacks")
-        if self._is_local:
-            self._await_writers()
         files = self._list(is_live=False)
-        if self._is_local and self._has_made_live_pass:
-            # A small file may be stored in its inode, and is then always read from the cache.
-            check_storage(self._source, sorted(files, key=lambda path: -self._allocated[files[path]]))
         if require_files and not files:
             raise FailedPrecondition(
                 "the hostPath volume has no files on this node, so its data is probably on another one",
@@ -218,41 +221,42 @@ class TreeCopy:
             f"The last pass has read {format_size(self._contents.bytes_read - read_before)}"
         )
 
-    def _await_writers(self) -> None:
-        """Wait until no file is open for writing. A pod that is deleted without a grace period runs on for a while."""
-        for number, (path, status) in enumerate(walk(self._source, is_live=True)):
-            while stat.S_ISREG(status.st_mode) and has_known_writer(self._source / path):
-                self._progress.report(f"waiting until no process on the node has {path!r} open for writing")
-                time.sleep(0.1)
-            self._progress.report(f"looking for open files: {number} so far")
-
     def _summarize(self, files: Mapping[str, Version]) -> Mapping[str, object]:
         """Return what shows a change of the files. Some FUSE file systems make up their inode numbers and ctimes."""
         return files if self._is_local else {path: (each.size, each.mtime) for path, each in files.items()}
 
-    def _list(self, *, is_live: bool) -> dict[str, Version]:
+    def _list(self, *, is_live: bool, has_stopped: Callable[[], bool] = lambda: False) -> dict[str, Version]:
         files = {}
         self._allocated = {}
         for path, version, allocated in list_files(self._source, is_live=is_live):
+            if has_stopped():
+                raise Interrupted
             files[path] = version
             self._allocated[version] = allocated
             self._progress.report(f"counting the files: {len(files)} so far")
         return files
 
-    def _copy(self, files: Mapping[str, Version], *options: str, is_live: bool) -> None:
+    def _copy(
+        self,
+        files: Mapping[str, Version],
+        *options: str,
+        is_live: bool,
+        has_stopped: Callable[[], bool] = lambda: False,
+    ) -> None:
         size = sum(each.size for each in self._allocated)
         allocated = sum(self._allocated.values())
         needed = sum(-(-each // _BLOCK) * _BLOCK for each in self._allocated.values())
         space = os.statvfs(self._target)
         capacity = space.f_blocks * space.f_frsize
         # After a live pass, a copy that fits at all is better than a failure while the application is stopped.
-        if needed > capacity * (1 if self._contents.bytes_read and not is_live else _FULL):
+        is_begun = self._is_continued or self._contents.bytes_read
+        if needed > capacity * (1 if is_begun and not is_live else _FULL):
             raise _refuse_size(f"the files need {format_size(needed)}, and it holds {format_size(capacity)}", needed)
         # With --sparse, rsync writes in small pieces, which is slow on a shared file system.
         sparse = ["--sparse"] if size - allocated >= MiB else []
         # With --inplace, an interrupted copy of a large file is continued.
         options = (*options, *sparse, "--inplace", "--info=progress2")
-        for line in _run_rsync(self._source, self._target, *options, is_live=is_live):
+        for line in _run_rsync(self._source, self._target, *options, is_live=is_live, has_stopped=has_stopped):
             if match := _RSYNC_PROGRESS.match(line):
                 share = _format_share(min(int(match[1].replace(",", "")), size), size)
                 self._progress.report(f"copying: {share}" + (f", {match[2]} of {len(files)} files" if match[2] else ""))
@@ -284,7 +288,7 @@ class TreeCopy:
 
 
 def _pause(seconds: float, has_stopped: Callable[[], bool]) -> None:
-    """Wait for some time. Raises Interrupted as soon as the application has stopped."""
+    """Wait for some time. Raises Interrupted as soon as `has_stopped` is true."""
     deadline = time.monotonic() + seconds
     while not has_stopped():
         if time.monotonic() >= deadline:
@@ -293,15 +297,18 @@ def _pause(seconds: float, has_stopped: Callable[[], bool]) -> None:
     raise Interrupted
 
 
-def copy_tree(source: Path, target: Path, *, stop_file: Path | None = None, require_files: bool = False) -> str:
+def copy_tree(
+    source: Path, target: Path, state: str, *, stop_file: Path | None = None, require_files: bool = False
+) -> str:
     """Make the directory `target` equal to `source`, and return a summary. Raises CurveError or OSError.
 
-    With `stop_file`, the application writes to the source until that file exists.
+    With `stop_file`, only make live passes, until that file exists.
     """
-    copy = TreeCopy(source, target)
+    copy = TreeCopy(source, target, state)
     try:
         if stop_file:
             copy.follow(stop_file.exists)
+            return "the first pass has ended"
         return copy.make_last_pass(require_files=require_files)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -359,12 +366,17 @@ def main() -> None:
     parser.add_argument("source", type=Path)
     parser.add_argument("target", type=Path)
     parser.add_argument("--require-files", action="store_true")
-    parser.add_argument("--live", type=Path, metavar="STOP_FILE")
+    parser.add_argument("--state", required=True, metavar="NAME")
+    parser.add_argument(LIVE_OPTION, type=Path, metavar="STOP_FILE")
     arguments = parser.parse_args()
     source, target = arguments.source, arguments.target
     try:
         if source.is_dir():
-            print(copy_tree(source, target, stop_file=arguments.live, require_files=arguments.require_files))
+            print(
+                copy_tree(
+                    source, target, arguments.state, stop_file=arguments.live, require_files=arguments.require_files
+                )
+            )
         else:
             print(copy_device(source, target))
     except (CurveError, OSError, subprocess.CalledProcessError) as error:

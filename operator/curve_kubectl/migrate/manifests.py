@@ -15,7 +15,7 @@ the stored record of the work, and its `claim` is the original PVC as `summarize
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -24,9 +24,9 @@ from msgspec.structs import replace
 from curve_kube import claim_record
 from curve_kube.claim_record import ClaimRecord
 from curve_kube.objects.decoding import convert
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects.meta import PROVISIONED_BY, Manifest
 from curve_kube.objects.storage import PersistentVolume
-from curve_kubectl.migrate.state import STOP_FILE, Migration, Request, class_of, lacks_node
+from curve_kubectl.migrate.state import LIVE_OPTION, Migration, Request, class_of, lacks_node
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
@@ -36,6 +36,10 @@ from curve_storage.units import MiB, format_quantity
 ATTRIBUTES_CLASS = "volumeAttributesClassName"
 _CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "LEASE", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """What root needs to read and reproduce any file. SYS_ADMIN shows the attributes `trusted.*`, and LEASE the writers."""
+_NO_PROVISIONER = "csi.curve.io/never-deleted"
+_STOP_FILE = "/tmp/stop"
+_SAVE_SECONDS = 120
+"""How long the pod of the first pass may take to save its state. Without that, the last pass compares all files."""
 
 
 def summarize_claim(claim: Manifest) -> dict[str, Any]:
@@ -81,7 +85,7 @@ def build_final_claim(
 
 
 def build_source_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:
-    """Return the temporary PVC that holds the source. Without a first pass, the pod reads through it."""
+    """Return the temporary PVC that holds the source. The last pass reads through it."""
     metadata = _temporary_metadata(request, migration.source_claim)
     return _build_claim(metadata, migration, capacity_of(source), **_binding_fields(source))
 
@@ -99,9 +103,11 @@ def can_have_alias(source: Manifest) -> bool:
 
 
 def build_alias_volume(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:
-    """Return the alias of the source. It names no provisioner and is retained, so its deletion deletes no data."""
+    """Return the alias of the source. Neither its deletion nor the reclaim policy Delete can delete the data."""
     metadata = _temporary_metadata(request, migration.alias_volume)
     del metadata["namespace"]
+    # Only the provisioner that this names may delete the storage. Without the annotation, the CSI driver's would.
+    metadata["annotations"][PROVISIONED_BY] = _NO_PROVISIONER
     spec = {key: value for key, value in source["spec"].items() if key != ATTRIBUTES_CLASS} | {
         "claimRef": {"namespace": request.curve_namespace, "name": migration.alias_claim},
         "persistentVolumeReclaimPolicy": "Retain",
@@ -145,14 +151,19 @@ def build_copy_pod(
     request: Request, migration: Migration, source: PersistentVolume, target_name: str
 ) -> dict[str, Any]:
     """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
-    command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
-    if migration.has_first_pass:
-        command.append(f"--live={STOP_FILE}")
+    command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target", f"--state=.{migration.prefix}"]
     # If a hostPath volume does not name its node, the pod may run on the wrong one and see an empty directory there.
     # The option makes the copy fail in that case, instead of migrating the PVC to an empty volume.
-    elif lacks_node(source):
+    if lacks_node(source) and not migration.has_first_pass:
         command.append("--require-files")
-    pod = _build_pod(request, migration, migration.pod, command)
+    claims = {"source": migration.read_claim, "target": migration.target_claim}
+    pod = _build_pod(request, migration, migration.pod, command, claims)
+    if migration.is_in_first_pass:
+        (container,) = pod["spec"]["containers"]
+        container["command"] += [LIVE_OPTION, _STOP_FILE]
+        # Unlike SIGTERM, a file is not lost if the pod is deleted while Python is still starting.
+        container["lifecycle"] = {"preStop": {"exec": {"command": ["touch", _STOP_FILE]}}}
+        pod["spec"]["terminationGracePeriodSeconds"] = _SAVE_SECONDS
     # The pod's success counts only for this volume, and not for one that has replaced it since.
     pod["metadata"]["annotations"][MIGRATION_TARGET_KEY] = target_name
     return pod
@@ -162,12 +173,20 @@ def build_binding_pod(request: Request, migration: Migration) -> dict[str, Any]:
     """Return a pod that does nothing, but lets a class with WaitForFirstConsumer provision the new volume.
 
     The copying pod cannot serve for that. It erases its target, so it is created only when that is known to be new.
+    After a first pass, this pod keeps the new volume mounted, which lets the pod of the last pass start sooner.
     """
-    return _build_pod(request, migration, migration.binding_pod, ["true"])
+    claims = {"target": migration.target_claim}
+    if not migration.has_first_pass:
+        # The scheduler must choose a node that can reach the source too.
+        claims["source"] = migration.source_claim
+    command = ["sh", "-c", "trap exit TERM; sleep infinity & wait"] if migration.is_in_first_pass else ["true"]
+    return _build_pod(request, migration, migration.binding_pod, command, claims)
 
 
-def _build_pod(request: Request, migration: Migration, name: str, command: list[str]) -> dict[str, Any]:
-    """Return a pod with both volumes. It has no `fsGroup`, which would change the owners of the files."""
+def _build_pod(
+    request: Request, migration: Migration, name: str, command: list[str], claims: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return a pod with each PVC at the path that is its key. It has no `fsGroup`, which would change the owners."""
     container = {
         "name": "copy",
         "image": request.pod_spec["containers"][0]["image"],
@@ -182,13 +201,10 @@ def _build_pod(request: Request, migration: Migration, name: str, command: list[
         },
     }
     if migration.claim["spec"]["volumeMode"] == "Block":
-        container["volumeDevices"] = [{"name": each, "devicePath": f"/{each}"} for each in ("source", "target")]
+        container["volumeDevices"] = [{"name": each, "devicePath": f"/{each}"} for each in claims]
     else:
-        container["volumeMounts"] = [
-            {"name": "source", "mountPath": "/source", "readOnly": True},
-            {"name": "target", "mountPath": "/target"},
-        ]
-    claims = {"source": migration.read_claim, "target": migration.target_claim}
+        mounts = [{"name": each, "mountPath": f"/{each}", "readOnly": each == "source"} for each in claims]
+        container["volumeMounts"] = mounts
     volumes = [{"name": each, "persistentVolumeClaim": {"claimName": claim}} for each, claim in claims.items()]
     spec = {**request.pod_spec, "containers": [container], "volumes": volumes}
     if migration.node:

@@ -13,41 +13,52 @@ any later command finds them.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 from curve_kube import selectors
+from curve_kube.client import KubeClient
 from curve_kube.objects.catalog import find_kind
-from curve_kube.objects.core import ResourceQuota
+from curve_kube.objects.core import Node, ResourceQuota
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
-from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kube.objects.storage import CSIDriver, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl import recreate
 from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.checks import find_users
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.state import STOP_FILE, Observed, Request, class_of, find_migration, phase_of
+from curve_kubectl.migrate.release import select_nodes
+from curve_kubectl.migrate.state import (
+    NodeReport,
+    Observed,
+    RecordedMigration,
+    Request,
+    class_of,
+    find_migration,
+    phase_of,
+)
 from curve_kubectl.migrate.steps import Step, explain_cancelling
-from curve_kubectl.processes import Container
 from curve_operator import own_pods
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.cli.terminal import say
 from curve_storage.errors import Aborted, AlreadyExists, CurveError, DeadlineExceeded, NotFound, PermissionDenied
-from curve_storage.untrusted import operand
 
 _MIN_POLL_SECONDS = 0.25
 _POD_POLL_SECONDS = 0.5
 _MAX_POLL_SECONDS = 5.0
 _RETRY_SECONDS = 30.0
 """How long failing requests are repeated. A ResourceQuota, for example, still counts a PVC just after its deletion."""
+_PARALLEL_KUBELETS = 16
 HOW_TO_CONTINUE = "Repeat the command to continue"
 _OUTPUT_LOCK = threading.Lock()
 
@@ -62,6 +73,19 @@ def _has_switched(observed: Observed) -> bool:
     """Return whether a migration has ended, without leaving the user a choice between two volumes."""
     is_diverged = any(MIGRATION_DIVERGED_KEY in each.metadata.annotations for each in observed.labelled)
     return not (find_migration(observed.labelled) or is_diverged) and observed.volume_of(observed.claim) is not None
+
+
+async def _ask_kubelets(kube: KubeClient, nodes: Sequence[Node]) -> list[NodeReport]:
+    slots = asyncio.Semaphore(_PARALLEL_KUBELETS)
+
+    async def ask(node: Node) -> NodeReport:
+        try:
+            async with slots:
+                return NodeReport(node, await kube.list_running_pods(node.name))
+        except CurveError as error:
+            return NodeReport(node, error=error.what or type(error).__name__)
+
+    return await asyncio.gather(*map(ask, nodes))
 
 
 class Goal(Enum):
@@ -182,14 +206,21 @@ class Migrator:
 
         This polls with one request instead of a whole observation, which would slow down a small cluster.
         """
-        users = find_users(self.request, observed)
-        running = [each for each in observed.temporary_pods.values() if phase_of(each) == "Running"]
+
+        def list_users(pods: Sequence[Pod]) -> dict[str, bool]:
+            names = find_users(self.request, replace(observed, pods=pods))
+            return {each.name: each.is_deleting for each in pods if each.name in names}
+
+        users = list_users(observed.pods)
+        found = find_migration(observed.labelled)
+        pod = observed.temporary_pods.get(found.migration.pod) if found else None
+        running = [pod] if pod and phase_of(pod) == "Running" else []
         if not (users or running):
             return False
 
         def has_changed() -> bool:
             if users:
-                return find_users(self.request, replace(observed, pods=self._user.list(Pod))) != users
+                return list_users(self._user.list(Pod)) != users
             return self._curve.get(Pod, running[0].name) != running[0]
 
         deadline = time.monotonic() + _MAX_POLL_SECONDS
@@ -201,11 +232,25 @@ class Migrator:
 
     def choose(self, observed: Observed, *, until_ready: bool = False) -> Step:
         """Return the next step of the migration. Raises CurveError if it cannot begin or continue."""
-        step = choose_step(self.request, observed, is_new_command=self._is_new_command, until_ready=until_ready)
+        choose = partial(choose_step, self.request, is_new_command=self._is_new_command, until_ready=until_ready)
+        step = choose(observed)
         if found := find_migration(observed.labelled):
+            if step.action == "ask nodes":
+                try:
+                    nodes = self._ask_nodes(found)
+                except CurveError as error:
+                    return Step("wait", "waiting for the list of the nodes:", warning=str(error))
+                step = choose(replace(observed, nodes=nodes))
             self._is_new_command = False
             self.has_first_pass = found.migration.has_first_pass
         return step
+
+    def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
+        nodes = select_nodes(self._user.list(Node), found.source, found.migration)
+        driver = self._user.get(CSIDriver, found.source.driver) if found.source.driver else None
+        if driver and driver.spec.attach_required:
+            return [NodeReport(each) for each in nodes]
+        return self._user.call(lambda kube: _ask_kubelets(kube, nodes))
 
     def observe(self) -> Observed:
         """Read the Kubernetes objects that the migration involves. Raises CurveError.
@@ -246,7 +291,7 @@ class Migrator:
             if claim is None:
                 deleted = [each["uid"] for each in migration.owners if self._is_owner_deleted(each)]
                 observed = replace(observed, deleted_owners=deleted)
-            if migration.has_first_pass and migration.alias_volume not in volumes:
+            if migration.is_in_first_pass and migration.alias_volume not in volumes:
                 source = self._user.get_manifest(PersistentVolume, found.source.name)
                 observed = replace(observed, source_manifest=source)
             # The binding pod is an idle one that makes a class with WaitForFirstConsumer provision the new volume.
@@ -348,12 +393,6 @@ class Migrator:
                     recreate.create_claim(client, item)
                 else:
                     client.create(item)
-            return
-        if step.action == "signal":
-            # The pod may have ended since it was read, after an earlier signal. The next observation shows that.
-            container = Container(item["metadata"]["name"], "copy", client.namespace)
-            client.execute(container, ["touch", operand(STOP_FILE)])
-            self._interrupted.wait(_MIN_POLL_SECONDS)
             return
         if step.action == "hand over":
             recreate.hand_over(client, item["metadata"]["name"])

@@ -168,7 +168,7 @@ def _cancel(
     # The source gets its former policy back only if the original PVC is intact. Whatever has deleted that PVC may
     # delete the new one too, and the policy Delete would then destroy the data.
     original = find_original(observed, migration)
-    policy = migration.source_policy if original and not original.is_deleting else "Retain"
+    policy = migration.source_policy if original and not (original.is_deleting or source.is_deleting) else "Retain"
     cancelled = replace(migration, destination=source.name, destination_policy=policy, size="")
     return write_record(source, cancelled, "cancelling the migration")
 

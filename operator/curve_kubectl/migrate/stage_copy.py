@@ -4,17 +4,21 @@ The pod copies the *source*, which is the PVC's old PersistentVolume, to a new o
 namespace, and reaches the two volumes through temporary PVCs. The stage ends when the migration's record on the source
 names the *destination*, which is the volume that the PVC will have.
 
-While the PVC is *in service*, its pods run, and the pod that copies makes a first pass if the source allows that. The
-source is taken away from the PVC when they have stopped. The last pass begins if no pod has the PVC after that.
+While the PVC is *in service*, its pods run, and a pod makes a first pass if the source allows that. The source is taken
+away from the PVC when they have stopped, and that pod is deleted. Its mount may have lost its device at any time, and
+would then show old files without an error. A new pod therefore makes the last pass, once the nodes have released the
+source. The first pod leaves it a file on the target that says what has been verified.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume
-from curve_kubectl.migrate import checks, manifests
+from curve_kubectl.migrate import checks, manifests, release
 from curve_kubectl.migrate.state import (
+    LIVE_OPTION,
     READY_REPORT,
     TOO_SMALL_REPORT,
     Migration,
@@ -31,7 +35,6 @@ from curve_kubectl.migrate.steps import (
     explain_cancelling,
     find_original,
     reserve_volume,
-    signal_stop,
     summarize_claim,
     take_source,
     wait_for_deletion,
@@ -52,15 +55,12 @@ def plan_copy(
     until_ready: bool,
 ) -> Step:
     """Return the next step towards a verified copy, and finally the one that makes the copy the destination."""
-    users = checks.find_users(request, observed)
     if migration.is_in_service:
-        if not users and not until_ready:
-            return take_source(request, source, migration)
-        if migration.has_first_pass and (step := _advance_pod(request, observed, source, migration, retry=retry)):
-            return step
-        if until_ready:
-            return Step("ready", READY_REPORT if migration.has_first_pass else "the copy begins when its pods stop")
-        return Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
+        return _plan_in_service(request, observed, source, migration, retry=retry, until_ready=until_ready)
+    pod = observed.temporary_pods.get(migration.pod)
+    if pod and _makes_first_pass(pod) and not pod.is_deleting:
+        return delete_object(pod, "ending the first pass")
+    users = checks.find_users(request, observed)
     # A pod may have started just before the source was taken away.
     if users:
         return Step("ready", "pods still have the PVC") if until_ready else wait_for_deletion(users)
@@ -70,30 +70,70 @@ def plan_copy(
     source_claim = observed.temporary_claims.get(migration.source_claim)
     if step := reserve_volume(request, source, request.curve_namespace, migration.source_claim, source_claim):
         return step
-    # The reservation already keeps pods away, so a pod that is ready is told to make its last pass first.
-    pod = observed.temporary_pods.get(migration.pod)
-    is_ready = pod is not None and phase_of(pod) == "Running" and observed.pod_report.startswith(READY_REPORT)
-    if source_claim is None and migration.has_first_pass and not is_ready:
-        return Step("create", f"holding pv/{source.name}", manifests.build_source_claim(request, migration, source))
-    if step := _advance_pod(request, observed, source, migration, retry=retry):
-        return step
-    return signal_stop(observed.temporary_pods[migration.pod])
+    return _advance_pod(request, observed, source, migration, retry=retry)
+
+
+def _makes_first_pass(pod: Pod) -> bool:
+    return any(LIVE_OPTION in each.command for each in pod.spec.containers)
+
+
+def _plan_in_service(
+    request: Request,
+    observed: Observed,
+    source: PersistentVolume,
+    migration: Migration,
+    *,
+    retry: bool,
+    until_ready: bool,
+) -> Step:
+    """Return the next step while the PVC still has the source, and finally the one that takes the source away."""
+    # Only its PVC keeps such a volume, and with it the record, from disappearing.
+    if source.is_deleting:
+        raise FailedPrecondition(
+            f"cannot continue the migration, because pv/{source.name} is being deleted",
+            todo="The PVC keeps its data, and the volume's reclaim policy Retain preserves it. Copy the files into a "
+            f"new PVC yourself. {explain_cancelling(request, source)}",
+        )
+    users = checks.find_users(request, observed)
+    if not users and not until_ready:
+        return take_source(request, source, migration)
+    waiting = Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
+    # The first pass ends while the last pod is stopping, which shortens the stop.
+    if not until_ready and all(each.is_deleting for each in observed.pods if each.name in users):
+        pod = observed.temporary_pods.get(migration.pod)
+        return delete_object(pod, "ending the first pass") if pod and not pod.is_deleting else waiting
+    if migration.has_first_pass:
+        step = _create_alias(request, observed, source, migration)
+        step = step or _advance_pod(request, observed, source, migration, retry=retry)
+        if step.action != "ready":
+            return step
+    if not until_ready:
+        return waiting
+    # A node that would hold up the last pass should be found while the application still runs.
+    ready = Step("ready", READY_REPORT if migration.has_first_pass else "the copy begins when its pods stop")
+    return release.await_release(request, observed, source, migration) or ready
+
+
+def _create_alias(request: Request, observed: Observed, source: PersistentVolume, migration: Migration) -> Step | None:
+    """Return the next step towards an alias to which its PVC can bind, even if someone has deleted either of them."""
+    if alias := observed.volumes.get(migration.alias_volume):
+        claim = observed.temporary_claims.get(migration.alias_claim)
+        return reserve_volume(request, alias, request.curve_namespace, migration.alias_claim, claim)
+    if observed.source_manifest is None:
+        return Step("wait", f"reading pv/{source.name}")
+    manifest = manifests.build_alias_volume(request, migration, observed.source_manifest)
+    return Step("create", f"creating a second PersistentVolume for the data of pv/{source.name}", manifest)
 
 
 def _advance_pod(
     request: Request, observed: Observed, source: PersistentVolume, migration: Migration, *, retry: bool
-) -> Step | None:
-    """Return the next step for the pod and its volumes, or None if the pod only waits for the application to stop."""
-    if migration.has_first_pass and migration.alias_volume not in observed.volumes:
-        if observed.source_manifest is None:
-            return Step("wait", f"reading pv/{source.name}")
-        alias = manifests.build_alias_volume(request, migration, observed.source_manifest)
-        return Step("create", f"creating a second PersistentVolume for the data of pv/{source.name}", alias)
+) -> Step:
+    """Return the next step for the pod and its volumes. It is "ready" once the first pass is complete."""
     pod = observed.temporary_pods.get(migration.pod)
     for item in build_claims(request, source, migration):
         if item["metadata"]["name"] not in observed.temporary_claims:
             # The result of a pod says nothing about a volume that is created after it.
-            if pod:
+            if pod and not pod.is_deleting:
                 return delete_object(pod, "repeating the copy, because a temporary PVC has been deleted")
             return Step("create", f"creating the temporary PVCs in {request.curve_namespace}", item)
     # The copy erases what its target holds, so its pod is created only when that is known to be a new volume.
@@ -110,9 +150,11 @@ def _advance_pod(
             todo="Cancel the migration, which retains that volume with its data, and start it again. "
             f"{explain_cancelling(request, source)}",
         )
-    if ending := [f"{request.curve_namespace}/{each.name}" for each in (binding_pod, pod) if each and each.is_deleting]:
-        return wait_for_deletion(ending)
-    if binding_pod:
+    if pod and pod.is_deleting:
+        return wait_for_deletion([f"{request.curve_namespace}/{pod.name}"])
+    if binding_pod and not migration.has_first_pass:
+        if binding_pod.is_deleting:
+            return wait_for_deletion([f"{request.curve_namespace}/{binding_pod.name}"])
         return delete_object(binding_pod, f"the new volume is pv/{target.name}")
     return _run_copy(request, observed, source, migration, target, retry=retry)
 
@@ -125,10 +167,12 @@ def _run_copy(
     target: PersistentVolume,
     *,
     retry: bool,
-) -> Step | None:
+) -> Step:
     """Return the step that starts the pod, waits for it or accepts its result. `retry` replaces a failed pod."""
     pod = observed.temporary_pods.get(migration.pod)
     if pod is None:
+        if step := release.await_release(request, observed, source, migration):
+            return step
         manifest = manifests.build_copy_pod(request, migration, source, target.name)
         return Step("create", "creating the pod that copies", manifest)
     if pod.metadata.annotations.get(MIGRATION_TARGET_KEY) != target.name:
@@ -140,6 +184,12 @@ def _run_copy(
             return write_record(source, replace(migration, is_enlarged=True), message)
         if retry:
             return delete_object(pod, "repeating the copy, which has failed")
+    # The idle pod keeps the target mounted only for the start of the last pass. A repeated copy needs a new mount.
+    is_idle_pod_useful = phase_of(pod) == "Pending" or (migration.is_in_service and not pod.has_ended)
+    idle_pod = observed.temporary_pods.get(migration.binding_pod)
+    if idle_pod and not idle_pod.is_deleting and not is_idle_pod_useful:
+        return delete_object(idle_pod, f"the new volume is pv/{target.name}")
+    if phase_of(pod) == "Failed":
         raise FailedPrecondition(
             f"the copy has failed: {pod.status.message or observed.pod_report or observed.pod_warning}",
             todo=f"The old volume is unchanged. Repeat the command to try again. {explain_cancelling(request, source)}",
@@ -152,8 +202,8 @@ def _run_copy(
         return _record_destination(observed, source, migration, target.name, policy, observed.pod_report or "copied")
     if phase_of(pod) == "Pending":
         return Step("wait", f"waiting for the pod {migration.pod} to start.", warning=observed.pod_warning)
-    if migration.has_first_pass and observed.pod_report.startswith(READY_REPORT):
-        return None
+    if migration.is_in_service and observed.pod_report.startswith(READY_REPORT):
+        return Step("ready", READY_REPORT)
     return Step("wait", observed.pod_report or "copying", warning=observed.pod_warning)
 
 

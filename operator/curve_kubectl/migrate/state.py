@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from curve_kube.objects.core import ResourceQuota
+from curve_kube.objects.core import Node, ResourceQuota
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import decode, from_manifest
-from curve_kube.objects.meta import BOUND_BY_CONTROLLER, PROVISIONED_BY, Manifest, ObjectReference
+from curve_kube.objects.meta import BOUND_BY_CONTROLLER, PROVISIONED_BY, KubeObject, Manifest, ObjectReference
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_operator.names import MIGRATION_KEY
@@ -30,9 +30,10 @@ SOURCE_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
 ALIAS_VOLUME = re.compile(r"migrate-[0-9a-f]+-alias-volume")
 """Matches the `alias_volume` of any migration."""
 READY_REPORT = "the first pass is complete"
-"""Begins the reports of a pod that only waits for `STOP_FILE` to make its last pass."""
+"""Begins the reports of a pod that has left little for the last pass."""
 TOO_SMALL_REPORT = "the new volume is too small"
-STOP_FILE = "/tmp/application-has-stopped"
+LIVE_OPTION = "--live"
+"""The option of `copier` that distinguishes the pod of the first pass from that of the last one."""
 
 
 def key_of(namespace: str, name: str) -> str:
@@ -88,7 +89,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         source_policy: The reclaim policy that the source had.
         node: The node on which to copy, or "" to let the scheduler choose.
         is_in_service: Whether the PVC still has the source, so that its pods can run.
-        has_first_pass: Whether the pod begins to copy while the application runs. It reads through the alias.
+        has_first_pass: Whether a pod begins to copy while the application runs. It reads through the alias.
         is_enlarged: Whether the target has been replaced with a larger one, because the files did not fit.
         attributes_class: The VolumeAttributesClass of the new volume, or "".
         destination: The PersistentVolume that the PVC will have, or "" until that is decided.
@@ -115,6 +116,10 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         return list(self.claim["metadata"].get("ownerReferences", ()))
 
     @property
+    def is_in_first_pass(self) -> bool:
+        return self.has_first_pass and self.is_in_service
+
+    @property
     def source_claim(self) -> str:
         return f"{self.prefix}-source"
 
@@ -130,7 +135,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def read_claim(self) -> str:
         """The name of the temporary PVC through which the pod reads."""
-        return self.alias_claim if self.has_first_pass else self.source_claim
+        return self.alias_claim if self.is_in_first_pass else self.source_claim
 
     @property
     def _target_prefix(self) -> str:
@@ -142,6 +147,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def pod(self) -> str:
+        """The name of the pod that copies. Both passes use it, so their pods cannot exist at the same time."""
         return f"{self._target_prefix}-copy"
 
     @property
@@ -169,6 +175,20 @@ def find_migration(volumes: Sequence[PersistentVolume]) -> RecordedMigration | N
 
 
 @dataclass(frozen=True)
+class NodeReport:
+    """A node that can reach the source, and the answer of its kubelet if that was asked.
+
+    Attributes:
+        running: The metadata of the pods that run on the node.
+        error: Why the kubelet has not answered.
+    """
+
+    node: Node
+    running: Sequence[KubeObject] = ()
+    error: str = ""
+
+
+@dataclass(frozen=True)
 class Observed:
     """The Kubernetes objects from which the next step of a PVC's migration is chosen.
 
@@ -186,6 +206,7 @@ class Observed:
         pod_warning: Why that pod is pending, or why its log cannot be read.
         deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
         source_manifest: The source with all its fields, while an alias may have to be built from it.
+        nodes: The nodes that can reach the source, or None unless a step has asked for them.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
         loses_encryption: Whether the PVC's volume is encrypted, but those of the requested class are not.
     """
@@ -200,6 +221,7 @@ class Observed:
     pod_warning: str = ""
     deleted_owners: Collection[str] = ()
     source_manifest: Manifest | None = None
+    nodes: Sequence[NodeReport] | None = None
     classes: Mapping[str, StorageClass] = field(default_factory=dict)
     quotas: Sequence[ResourceQuota] = ()
     replications: Sequence[CurveReplication] = ()

@@ -22,7 +22,6 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from curve_kube.objects.meta import KubeObject, Manifest
-from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl.migrate import manifests
 from curve_kubectl.migrate.state import (
@@ -43,7 +42,8 @@ POLICY_FIELD = "persistentVolumeReclaimPolicy"
 class Step:
     """The next step of a PVC's migration, and the message that describes it to the user.
 
-    "signal" tells the pod that copies that the application has stopped. "ready" says that it is time to stop it.
+    "ready" says that it is time to stop the application. "ask nodes" says that the step depends on `Observed.nodes`,
+    which are too expensive to read for every step.
 
     Attributes:
         subject: The manifest to create, or the kind, name and version of the object to change or delete.
@@ -52,7 +52,7 @@ class Step:
         warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
     """
 
-    action: Literal["create", "hand over", "patch", "delete", "signal", "wait", "ready", "done"]
+    action: Literal["create", "hand over", "patch", "delete", "ask nodes", "wait", "ready", "done"]
     message: str
     subject: Manifest = field(default_factory=dict)
     patch: Manifest = field(default_factory=dict)
@@ -69,10 +69,6 @@ def _identify(item: KubeObject) -> Manifest:
 
 def delete_object(item: KubeObject, message: str) -> Step:
     return Step("delete", message, _identify(item))
-
-
-def signal_stop(pod: Pod) -> Step:
-    return Step("signal", "copying the last changes", _identify(pod))
 
 
 def touch_claim(claim: PersistentVolumeClaim, value: str, message: str) -> Step:
@@ -181,5 +177,5 @@ def summarize_claim(observed: Observed) -> Manifest:
 
 def build_claims(request: Request, source: PersistentVolume, migration: Migration) -> list[dict[str, Any]]:
     """Return the two temporary PVCs through which a pod copies the source."""
-    build_read_claim = manifests.build_alias_claim if migration.has_first_pass else manifests.build_source_claim
+    build_read_claim = manifests.build_alias_claim if migration.is_in_first_pass else manifests.build_source_claim
     return [build_read_claim(request, migration, source), manifests.build_target_claim(request, migration, source)]

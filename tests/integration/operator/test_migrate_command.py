@@ -281,6 +281,17 @@ def test_command_that_makes_no_progress_says_how_to_cancel(tenant: Tenant) -> No
     assert "no progress" in error and f"--back-to {tenant.old}" in error
 
 
+def test_copy_waits_for_a_node_that_does_not_answer_until_it_is_out_of_service(tenant: Tenant) -> None:
+    tenant.plane.apply(item("Node", "silent"))
+    try:
+        waiting = tenant.take_steps(tenant.move, until=lambda step: "node silent" in step.message)
+        assert not any(name_of(each).endswith("-copy") for each in tenant.temporary())
+        tenant.kubectl.run(*waiting.warning.partition("run: kubectl ")[2].split())
+        tenant.take_steps(tenant.move, until=creates_claim)
+    finally:
+        tenant.kubectl.run("delete", "node/silent")
+
+
 def test_claim_that_admission_would_refuse_is_left_unchanged(tenant: Tenant) -> None:
     limits = [{"type": "PersistentVolumeClaim", "min": {"storage": "2Gi"}}]
     tenant.plane.apply(item("LimitRange", f"{tenant.name}/sizes", spec={"limits": limits}))

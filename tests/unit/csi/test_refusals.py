@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from curve_csi.recovery.refusals import OUT_OF_SERVICE, RefusalRecovery
+from curve_csi.recovery.refusals import RefusalRecovery
 from curve_kube.connection import Request
+from curve_kube.objects.core import OUT_OF_SERVICE
 from curve_storage.errors import Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds

@@ -74,6 +74,24 @@ async def test_throttled_request_is_repeated_for_a_limited_time() -> None:
     assert asyncio.get_running_loop().time() - began == pytest.approx(MAX_THROTTLED_SECONDS, abs=2)
 
 
+async def test_running_pods_are_read_from_a_kubelet_that_writes_empty_values_as_null() -> None:
+    class Kubelet(FakeApiServer):
+        reply: Any = {"items": [{"metadata": {"name": "app", "uid": "1", "creationTimestamp": None}}]}
+
+        def answer(self, request: Request) -> tuple[int, Any]:
+            assert request.path == "/api/v1/nodes/one/proxy/runningpods/"
+            return 200, self.reply
+
+    server = Kubelet()
+    assert [each.uid for each in await KubeClient(server).list_running_pods("one")] == ["1"]
+    server.reply = {"items": None}
+    assert await KubeClient(server).list_running_pods("one") == []
+    # An answer without the list must not pass for an idle node.
+    server.reply = {}
+    with pytest.raises(Unavailable):
+        await KubeClient(server).list_running_pods("one")
+
+
 async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     context = serving_context(tmp_path)
     (tmp_path / "token").write_text("first")

@@ -5,27 +5,26 @@ e2e/tests/test_migration.py runs the copier with the rsync of the image.
 
 from __future__ import annotations
 
-import errno
 import mmap
 import os
 import random
 import shutil
 import subprocess
 import sys
-import time
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from curve_kubectl.migrate import contents, copier
 from curve_kubectl.migrate.contents import Contents, Interrupted, list_files
-from curve_storage.errors import Corruption, FailedPrecondition, NoSpace
+from curve_storage.errors import Corruption, NoSpace
 from curve_storage.units import MiB
 from tests.integration.fs.cluster import until
 
 needs_rsync = pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync")
+STATE = ".migrate-1"
 
 
 class Trees:
@@ -197,14 +196,17 @@ def test_last_pass_catches_up_with_any_changes_between_live_passes(trees: Trees,
         lambda one, _: shutil.rmtree(one),
         lambda one, _: os.setxattr(one, "user.note", chance.randbytes(2)),
     ]
-    copy = copier.TreeCopy(trees.source, trees.target)
     for _ in range(4):
-        copy.make_live_pass(lambda: False, 0)
+        copy = copier.TreeCopy(trees.source, trees.target, STATE)
+        checks = count(chance.choice((-1000, -1000, -chance.randrange(30))))
+        with suppress(Interrupted):
+            copy.make_live_pass(lambda checks=checks: next(checks) >= 0, 0)
+        copy.save()
         trees.await_next_time()
         for _ in range(40):
             with suppress(OSError):
                 chance.choice(changes)(*chance.sample(names, 2))
-    copy.make_last_pass()
+    copier.copy_tree(trees.source, trees.target, STATE)
     trees.assert_equal()
 
 
@@ -212,60 +214,39 @@ def test_last_pass_catches_up_with_any_changes_between_live_passes(trees: Trees,
 def test_last_pass_fails_if_the_source_still_changes(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copier, "verify_metadata", lambda *_: trees.table.write_bytes(b"late"))
     with pytest.raises(Corruption, match="changed during the last pass"):
-        copier.copy_tree(trees.source, trees.target)
+        copier.copy_tree(trees.source, trees.target, STATE)
 
 
-@pytest.fixture
-def followed(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> copier.TreeCopy:
-    """Return the copy of a local file system after a live pass. No file is missing, so it needs no rsync."""
+@pytest.mark.parametrize(("is_complete", "read"), [(True, 3 * MiB), (False, 6 * MiB)])
+def test_saved_state_spares_the_next_pod_the_unchanged_files_but_only_once(
+    trees: Trees, is_complete: bool, read: int
+) -> None:
     if copier._file_system_of(trees.source) not in copier._LOCAL_FILE_SYSTEMS:
         pytest.skip("needs a temporary directory on ext4, XFS or Btrfs")
-    monkeypatch.setattr(copier, "_run_rsync", lambda *_, **__: ())
-    monkeypatch.setattr(copier.TreeCopy, "_sync_target", lambda *_, **__: None)
-    copy = copier.TreeCopy(trees.source, trees.target)
-    copy.make_live_pass(lambda: False, 0)
-    trees.await_next_time()
-    return copy
-
-
-def test_last_pass_waits_for_a_process_that_has_outlived_its_pod(
-    trees: Trees, followed: copier.TreeCopy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def end_process(*_: object) -> None:
-        if not file.closed:
-            file.write(b"written at the exit")
-            file.close()
-
-    with trees.table.open("r+b") as file:
-        monkeypatch.setattr(copier, "time", SimpleNamespace(sleep=end_process, monotonic=time.monotonic))
-        followed.make_last_pass()
-        end_process()
+    for root in (trees.source, trees.target):
+        (root / os.fsdecode(b"odd\n\xff")).touch()
+    state = trees.target / STATE
+    trees.update()
+    trees.contents.save(state)
+    if not is_complete:
+        os.truncate(state, state.stat().st_size - 1)
+    overwrite(trees.table, MiB, b"change")
+    trees.contents = Contents(trees.source, trees.target, is_local=True)
+    assert (trees.contents.load(state), trees.contents.load(state)) == (is_complete, False)
+    assert trees.update(is_live=False) == read
     trees.assert_equal()
 
 
-@pytest.mark.parametrize("call", ["fsync", "preadv"])
-def test_last_pass_fails_if_the_source_only_answers_from_its_cache(
-    followed: copier.TreeCopy, monkeypatch: pytest.MonkeyPatch, call: str
-) -> None:
-    def fail(*_: object) -> None:
-        raise OSError(errno.EIO, "Input/output error")
-
-    monkeypatch.setattr(os, call, fail)
-    with pytest.raises(FailedPrecondition, match="disconnected"):
-        followed.make_last_pass()
-
-
-def test_files_without_data_do_not_make_the_source_seem_disconnected(tmp_path: Path) -> None:
-    for name, size in (("empty", 0), ("hole", MiB)):
-        with (tmp_path / name).open("wb") as file:
-            file.truncate(size)
-    contents.check_storage(tmp_path, ["empty", "hole"])
+def test_another_device_number_of_the_source_is_no_change(trees: Trees) -> None:
+    trees.update()
+    files = {path: version._replace(device=1) for path, version, _ in list_files(trees.source, is_live=True)}
+    trees.contents.update(files, lambda _: pytest.fail("a file is read again"), is_live=True)
 
 
 def test_directory_without_files_is_refused_if_it_may_be_on_the_wrong_node(tmp_path: Path) -> None:
     (tmp_path / "source/subpath").mkdir(parents=True)
     command = [sys.executable, "-m", copier.__name__, tmp_path / "source", tmp_path / "target", "--require-files"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run([*command, f"--state={STATE}"], capture_output=True, text=True, timeout=60)
     assert done.returncode == 1 and "another --node" in done.stdout.splitlines()[-1]
 
 

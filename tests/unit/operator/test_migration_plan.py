@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
@@ -17,20 +18,23 @@ from typing import Any
 import pytest
 
 from curve_kube.objects.catalog import find_kind
-from curve_kube.objects.core import ResourceQuota
+from curve_kube.objects.core import OUT_OF_SERVICE, Node, ResourceQuota
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
-from curve_kube.objects.meta import ObjectMeta
+from curve_kube.objects.meta import KubeObject, ObjectMeta
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.migrate.plan import choose_step
+from curve_kubectl.migrate.release import select_nodes
 from curve_kubectl.migrate.state import (
+    LIVE_OPTION,
     READY_REPORT,
     TOO_SMALL_REPORT,
+    Migration,
+    NodeReport,
     Observed,
     Request,
     find_migration,
-    is_provisioned,
 )
 from curve_kubectl.migrate.steps import Step
 from curve_operator import inventory
@@ -60,6 +64,11 @@ def phase_of(item: Any) -> str:
 
 def policy_of(volume: Any) -> str:
     return str(volume["spec"]["persistentVolumeReclaimPolicy"])
+
+
+def storage_of(volume: Any) -> str:
+    """Return the key of a volume's data. An alias has the storage of the volume whose handle it names."""
+    return str(volume["spec"].get("csi", {}).get("volumeHandle", name_of(volume)))
 
 
 def merge(target: Object, patch: Any) -> None:
@@ -93,6 +102,7 @@ class Kubernetes:
         self.copy_fails = self.waits_for_consumer = False
         self.needed_size = "0"
         self.deleted_owners: list[str] = []
+        self.nodes: list[NodeReport] = []
         self._numbers = count(1)
         self.create(manifest())
         self._provision(self.claim, "old")
@@ -128,7 +138,7 @@ class Kubernetes:
         fields["temporary_pods"] = {each.name: each for each in temporary if isinstance(each, Pod)}
         pods = [objects["app"]] if "app" in objects else []
         drivers = {"block": False, "fs": True}
-        fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners}
+        fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners, "nodes": self.nodes}
         copies = [each for each in self.of_kind("Pod") if name_of(each).endswith("-copy")]
         fields["pod_report"] = copies[-1]["status"].get("report", "") if copies else ""
         fields["source_manifest"] = deepcopy(self.volume_of(self.objects.get("data")) or self._find_recorded_source())
@@ -154,8 +164,6 @@ class Kubernetes:
             )
             if step.action == "delete" and is_same:
                 self.delete(name_of(current))
-            elif step.action == "signal" and phase_of(current) == "Running":
-                self.update(name_of(current), status={"signalled": True})
             elif step.patch and step.patch["metadata"]["resourceVersion"] == current["metadata"]["resourceVersion"]:
                 self.update(name_of(current), **step.patch)
 
@@ -219,8 +227,10 @@ class Kubernetes:
             self.update(name_of(volume), status={"phase": "Available"})
         elif all(each["metadata"]["uid"] != uid for each in self.of_kind(CLAIM)):
             self.update(name_of(volume), status={"phase": "Released"})
-            if policy_of(volume) == "Delete":
-                del self.objects[name_of(volume)], self.stored[name_of(volume)]
+            # A CSI driver also deletes a volume that names no provisioner.
+            provisioner = volume["metadata"].get("annotations", {}).get("pv.kubernetes.io/provisioned-by", "driver")
+            if policy_of(volume) == "Delete" and provisioner == "driver":
+                del self.objects[name_of(volume)], self.stored[storage_of(volume)]
 
     def _run(self, pod: Object) -> None:
         """Act as the kubelet, which checks the PVCs only when it starts a pod, and as the pod's program."""
@@ -228,8 +238,7 @@ class Kubernetes:
             claims = [self.objects.get(name) for name in self._claims_of(pod)]
             volumes = [self.volume_of(each) for each in claims]
             if all(volumes) and not any("deletionTimestamp" in each["metadata"] for each in claims):
-                # An alias has the storage of the volume whose handle it names.
-                mounted = [each["spec"].get("csi", {}).get("volumeHandle", name_of(each)) for each in volumes]
+                mounted = list(map(storage_of, volumes))
                 self.update(
                     name_of(pod), status={"phase": "Running", "mounted": mounted, "read": self.stored[mounted[0]]}
                 )
@@ -237,20 +246,22 @@ class Kubernetes:
             (volume,) = pod["status"]["mounted"]
             assert self.stored[volume] == self.acknowledged, "the application has lost a write"
             self.stored[volume] = self.acknowledged = self.acknowledged + 1
-        elif phase_of(pod) == "Running" and pod["spec"]["containers"][0]["command"] != ["true"]:
+        elif phase_of(pod) == "Running" and name_of(pod).endswith("-copy"):
             self._copy(pod)
 
     def _copy(self, pod: Object) -> None:
-        source, target = pod["status"]["mounted"]
-        is_live = pod["spec"]["containers"][0]["command"][-1].startswith("--live")
+        """Copy what the source had when it was mounted, as a mount that has lost its device would."""
+        _, target = pod["status"]["mounted"]
+        is_live = LIVE_OPTION in pod["spec"]["containers"][0]["command"]
         if inventory.parse_bytes(self.objects[target]["spec"]["capacity"]["storage"]) < inventory.parse_bytes(
             self.needed_size
         ):
             self.update(name_of(pod), status={"phase": "Failed", "report": TOO_SMALL_REPORT})
-        elif is_live and not pod["status"].get("signalled"):
+        elif is_live:
+            self.stored[target] = pod["status"]["read"]
             self.update(name_of(pod), status={"report": READY_REPORT})
         else:
-            self.stored[target] = 0 if self.copy_fails else self.stored[source] if is_live else pod["status"]["read"]
+            self.stored[target] = 0 if self.copy_fails else pod["status"]["read"]
             self.update(name_of(pod), status={"phase": "Failed" if self.copy_fails else "Succeeded"})
 
     def start_application(self) -> None:
@@ -859,21 +870,103 @@ def in_service() -> Kubernetes:
     return cluster
 
 
-def test_pod_of_the_first_pass_also_makes_the_last_one_but_only_after_the_application_has_stopped() -> None:
+def test_new_pod_makes_the_last_pass_after_the_application_has_stopped() -> None:
     cluster = in_service()
     command = Command(cluster, MOVE)
     assert not command.run()
     assert choose_step(MOVE, cluster.observe(), is_new_command=False, until_ready=True).action == "ready"
     assert command.choose().message == "waiting until these pods have been stopped and deleted: app"
     assert cluster.acknowledged > 50 and cluster.volume_of(cluster.claim) is cluster.objects["old"]
-    (pod,) = (each for each in cluster.of_kind("Pod") if name_of(each) != "app")
+    (pod,) = (each for each in cluster.of_kind("Pod") if name_of(each).endswith("-copy"))
     assert "n1" in str(pod["spec"]["affinity"])
-    alias = cluster.objects[find_migration(cluster.observe().labelled)[1].alias_volume]
-    assert policy_of(alias) == "Retain" and not is_provisioned(from_manifest(PersistentVolume, alias))
     cluster.delete("app")
     assert command.run()
-    assert phase_of(pod) == "Succeeded"
+    assert phase_of(pod) == "Running"
     cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("is_volume_deleted", [False, True])
+def test_alias_that_is_deleted_with_the_policy_delete_takes_no_data_with_it(is_volume_deleted: bool) -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    migration = find_migration(cluster.observe().labelled)[1]
+    cluster.update(migration.alias_volume, spec={"persistentVolumeReclaimPolicy": "Delete"})
+    for name in (migration.pod, migration.alias_claim, *[migration.alias_volume] * is_volume_deleted):
+        cluster.delete(name)
+    cluster.settle()
+    Command(cluster, MOVE).run(15)
+    assert choose_step(MOVE, cluster.observe(), is_new_command=False, until_ready=True).action == "ready"
+    cluster.delete("app")
+    assert Command(cluster, MOVE).run()
+    cluster.assert_intact("block", volumes=2)
+
+
+def test_source_that_is_being_deleted_stays_with_its_claim() -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    cluster.delete("old")
+    cluster.delete("app")
+    with pytest.raises(FailedPrecondition, match="pv/old is being deleted"):
+        Command(cluster, MOVE).run()
+    cancellation = Command(cluster, BACK)
+    cancellation.run(until=lambda: not find_migration(cluster.observe().labelled))
+    assert policy_of(cluster.volume_of(cluster.claim)) == "Retain"
+
+
+def node(name: str = "n2", **fields: Any) -> Node:
+    return from_manifest(Node, {"metadata": {"name": name, "labels": {"name": name}}, **fields})
+
+
+def running(namespace: str, name: str) -> KubeObject:
+    return KubeObject(ObjectMeta(name=name, namespace=namespace, uid="deleted"))
+
+
+HOLDERS = {
+    "does not say which pods it runs: timeout.*kubectl taint node n2": NodeReport(node(), error="timeout"),
+    "still runs these deleted pods: app": NodeReport(node(), [running("shop", "app")]),
+    "still reports the volume as in use": NodeReport(node(status={"volumesInUse": ["kubernetes.io/csi/other^old"]})),
+}
+
+
+@pytest.mark.parametrize("cause", HOLDERS)
+@pytest.mark.parametrize("is_seen", [True, False])
+def test_writer_that_outlives_its_pod_delays_the_last_pass(cause: str, is_seen: bool) -> None:
+    cluster = in_service()
+    command = Command(cluster, MOVE)
+    command.run(15 * is_seen)
+    del cluster.objects["app"]
+    cluster.nodes = [HOLDERS[cause]]
+    assert not command.run()
+    assert re.search(cause, command.choose().warning)
+    cluster.stored["old"] = cluster.acknowledged = cluster.acknowledged + 1
+    cluster.nodes = [NodeReport(node(), [running("bank", "app"), running(MOVE.curve_namespace, "other")])]
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("cause", HOLDERS)
+def test_application_is_not_stopped_while_another_node_would_delay_the_last_pass(cause: str) -> None:
+    def choose() -> Step:
+        return choose_step(MOVE, cluster.observe(), is_new_command=False, until_ready=True)
+
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    own = node("n1", status={"volumesInUse": ["kubernetes.io/csi/other^old"]})
+    cluster.nodes = [NodeReport(own, cluster.observe().pods)]
+    assert choose().action == "ready"
+    cluster.nodes.append(HOLDERS[cause])
+    assert re.search(cause, choose().warning)
+
+
+def test_only_nodes_that_can_reach_the_source_and_are_in_service_are_asked() -> None:
+    def select(**spec: Any) -> str:
+        source = from_manifest(PersistentVolume, {"spec": spec})
+        return "".join(each.name for each in select_nodes(nodes, source, Migration("", {}, "", node="a")))
+
+    nodes = [node("a"), node("b"), node("c", spec={"taints": [{"key": OUT_OF_SERVICE}]})]
+    term = {"matchExpressions": [{"key": "name", "operator": "In", "values": ["b"]}]}
+    assert select(nfs={}) == "ab" and select(hostPath={}) == "a"
+    assert select(nodeAffinity={"required": {"nodeSelectorTerms": [term]}}) == "b"
 
 
 @pytest.mark.parametrize("cancels", [False, True])
