@@ -7,7 +7,9 @@ The same ctime does not prove that a file is unchanged. A write sets it when it 
 Most writes to a mapped page do not set it at all. Both need a file that is open for writing, however. The last pass
 therefore skips a file only if no process had it open for writing just before it was copied.
 
-The last pass has another pod, to which `save` and `load` hand on what is known about the copies.
+The last pass has another pod, to which `save` and `load` hand on what is known about the copies. Its new mount may show
+an old ctime with new data, because `fdatasync` does not make the ctime durable, and the device may have been lost. The
+versions therefore count only if `save` has confirmed them in the old mount, after the application's last write.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import os
 import signal
 import stat
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -84,6 +86,14 @@ def flush(descriptor: int) -> None:
     """Make a file durable, and drop it from the kernel's cache, so that the verification reads what was stored."""
     os.fsync(descriptor)
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 @contextmanager
@@ -186,33 +196,48 @@ class Contents:
 
     def save(self, path: Path) -> None:
         """Write what is known to a file. The target must be durable, and must not change until `load` has read it."""
+        unchanged = self._find_unchanged()
         copies = {
-            name: [each.inode, each.version, each.is_certain, [(at, data.hex()) for at, data in each.digests.items()]]
+            name: [each.inode, unchanged.get(name, ()), [(at, data.hex()) for at, data in each.digests.items()]]
             for name, each in self._copies.items()
         }
         with path.open("w") as file:
             json.dump(copies, file)
 
-    def load(self, path: Path) -> bool:
-        """Read and delete the file of `save`. Return False if it is missing or incomplete, so that nothing is known."""
+    def _find_unchanged(self) -> dict[str, tuple[int, ...]]:
+        """Return the stored versions of the originals that certainly still have the data of their copies."""
+        unchanged = {}
+        for path, copy in self._copies.items():
+            with suppress(OSError):
+                if copy.is_certain and Version.from_status(os.lstat(self._source / path)).stored == copy.version:
+                    unchanged[path] = copy.version
+        try:
+            _sync_directory(self._source)
+        except OSError:
+            # This mount has failed, so the application may have written through another one.
+            return {}
+        return unchanged
+
+    def load(self, path: Path, *, trust_versions: bool) -> bool:
+        """Read and delete the file of `save`. Return False if it is missing or incomplete, so that nothing is known.
+
+        `trust_versions` says that the application had stopped before `save`. Otherwise all originals are read again.
+        """
         try:
             text = path.read_bytes()
         except FileNotFoundError:
             return False
         # The file becomes wrong with the next change of the target, so no later pod may find it.
         path.unlink()
-        directory = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        _sync_directory(path.parent)
         try:
             copies = json.loads(text)
         except ValueError:
             return False
-        for name, (inode, version, is_certain, digests) in copies.items():
+        for name, (inode, version, digests) in copies.items():
             known = {block: bytes.fromhex(each) for block, each in digests}
-            self._copies[name] = _Copy(inode, known, tuple(version), is_certain)
+            is_certain = trust_versions and bool(version)
+            self._copies[name] = _Copy(inode, known, tuple(version) if is_certain else (), is_certain)
         return True
 
     def update(self, files: Mapping[str, Version], report: Callable[[int], None], *, is_live: bool) -> None:

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from curve_kubectl.migrate.contents import Contents, Interrupted, Version, flush, list_files, walk
-from curve_kubectl.migrate.state import LIVE_OPTION, READY_REPORT, TOO_SMALL_REPORT
+from curve_kubectl.migrate.state import LIVE_OPTION, READY_REPORT, TOO_SMALL_REPORT, TRUST_OPTION
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace
 from curve_storage.units import MiB, format_quantity, format_size
 
@@ -140,17 +140,18 @@ def verify_metadata(source: Path, target: Path) -> None:
 class TreeCopy:
     """Makes the directory `target` equal to `source`. Its methods raise CurveError or OSError.
 
-    `state` names the file in `target` through which one run tells the next what it has verified.
+    `state` names the file in `target` through which one run tells the next what it has verified. With
+    `trust_versions`, the previous run has outlasted the application, so the files that it found unchanged are not read.
     """
 
-    def __init__(self, source: Path, target: Path, state: str) -> None:
+    def __init__(self, source: Path, target: Path, state: str, *, trust_versions: bool = False) -> None:
         self._source = source
         self._target = target
         self._progress = _Progress()
         self._is_local = _file_system_of(source) in _LOCAL_FILE_SYSTEMS
         self._contents = Contents(source, target, is_local=self._is_local)
         self._state = target / state
-        self._is_continued = self._contents.load(self._state)
+        self._is_continued = self._contents.load(self._state, trust_versions=trust_versions)
         # The bytes without holes of each distinct file in the latest listing.
         self._allocated: dict[Version, int] = {}
 
@@ -298,13 +299,19 @@ def _pause(seconds: float, has_stopped: Callable[[], bool]) -> None:
 
 
 def copy_tree(
-    source: Path, target: Path, state: str, *, stop_file: Path | None = None, require_files: bool = False
+    source: Path,
+    target: Path,
+    state: str,
+    *,
+    stop_file: Path | None = None,
+    require_files: bool = False,
+    trust_versions: bool = False,
 ) -> str:
     """Make the directory `target` equal to `source`, and return a summary. Raises CurveError or OSError.
 
     With `stop_file`, only make live passes, until that file exists.
     """
-    copy = TreeCopy(source, target, state)
+    copy = TreeCopy(source, target, state, trust_versions=trust_versions)
     try:
         if stop_file:
             copy.follow(stop_file.exists)
@@ -366,6 +373,7 @@ def main() -> None:
     parser.add_argument("source", type=Path)
     parser.add_argument("target", type=Path)
     parser.add_argument("--require-files", action="store_true")
+    parser.add_argument(TRUST_OPTION, action="store_true")
     parser.add_argument("--state", required=True, metavar="NAME")
     parser.add_argument(LIVE_OPTION, type=Path, metavar="STOP_FILE")
     arguments = parser.parse_args()
@@ -374,7 +382,12 @@ def main() -> None:
         if source.is_dir():
             print(
                 copy_tree(
-                    source, target, arguments.state, stop_file=arguments.live, require_files=arguments.require_files
+                    source,
+                    target,
+                    arguments.state,
+                    stop_file=arguments.live,
+                    require_files=arguments.require_files,
+                    trust_versions=arguments.trust_versions,
                 )
             )
         else:

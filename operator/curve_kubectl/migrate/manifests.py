@@ -26,7 +26,7 @@ from curve_kube.claim_record import ClaimRecord
 from curve_kube.objects.decoding import convert
 from curve_kube.objects.meta import PROVISIONED_BY, Manifest
 from curve_kube.objects.storage import PersistentVolume
-from curve_kubectl.migrate.state import LIVE_OPTION, Migration, Request, class_of, lacks_node
+from curve_kubectl.migrate.state import LIVE_OPTION, TRUST_OPTION, Migration, Request, class_of, lacks_node
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
@@ -156,6 +156,8 @@ def build_copy_pod(
     # The option makes the copy fail in that case, instead of migrating the PVC to an empty volume.
     if lacks_node(source) and not migration.has_first_pass:
         command.append("--require-files")
+    if migration.has_watched_stop:
+        command.append(TRUST_OPTION)
     claims = {"source": migration.read_claim, "target": migration.target_claim}
     pod = _build_pod(request, migration, migration.pod, command, claims)
     if migration.is_in_first_pass:

@@ -57,13 +57,13 @@ def plan_copy(
     """Return the next step towards a verified copy, and finally the one that makes the copy the destination."""
     if migration.is_in_service:
         return _plan_in_service(request, observed, source, migration, retry=retry, until_ready=until_ready)
-    pod = observed.temporary_pods.get(migration.pod)
-    if pod and _makes_first_pass(pod) and not pod.is_deleting:
-        return delete_object(pod, "ending the first pass")
     users = checks.find_users(request, observed)
     # A pod may have started just before the source was taken away.
     if users:
         return Step("ready", "pods still have the PVC") if until_ready else wait_for_deletion(users)
+    pod = observed.temporary_pods.get(migration.pod)
+    if pod and _makes_first_pass(pod) and not pod.is_deleting:
+        return delete_object(pod, "ending the first pass")
     # `--back-to` names a volume that the PVC had earlier. It needs no copy, and becomes the destination at once.
     if migration.back_to:
         return _record_destination(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
@@ -96,12 +96,14 @@ def _plan_in_service(
         )
     users = checks.find_users(request, observed)
     if not users and not until_ready:
-        return take_source(request, source, migration)
-    waiting = Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
-    # The first pass ends while the last pod is stopping, which shortens the stop.
-    if not until_ready and all(each.is_deleting for each in observed.pods if each.name in users):
         pod = observed.temporary_pods.get(migration.pod)
-        return delete_object(pod, "ending the first pass") if pod and not pod.is_deleting else waiting
+        # A pod that reports has deleted the state of an earlier one, which may have missed changes.
+        is_watching = pod is not None and phase_of(pod) == "Running" and not pod.is_deleting and observed.pod_report
+        return take_source(request, source, replace(migration, has_watched_stop=bool(is_watching)))
+    waiting = Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
+    # It is too late to begin a first pass. One that is running must outlast these pods, to see their last changes.
+    if not until_ready and all(each.is_deleting for each in observed.pods if each.name in users):
+        return waiting
     if migration.has_first_pass:
         step = _create_alias(request, observed, source, migration)
         step = step or _advance_pod(request, observed, source, migration, retry=retry)

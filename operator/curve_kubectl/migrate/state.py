@@ -34,6 +34,8 @@ READY_REPORT = "the first pass is complete"
 TOO_SMALL_REPORT = "the new volume is too small"
 LIVE_OPTION = "--live"
 """The option of `copier` that distinguishes the pod of the first pass from that of the last one."""
+TRUST_OPTION = "--trust-versions"
+"""The option of `copier` that lets the last pass skip the files that the first one has found unchanged at its end."""
 
 
 def key_of(namespace: str, name: str) -> str:
@@ -90,6 +92,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         node: The node on which to copy, or "" to let the scheduler choose.
         is_in_service: Whether the PVC still has the source, so that its pods can run.
         has_first_pass: Whether a pod begins to copy while the application runs. It reads through the alias.
+        has_watched_stop: Whether that pod was still running when the application had stopped, and so saw every change.
         is_enlarged: Whether the target has been replaced with a larger one, because the files did not fit.
         attributes_class: The VolumeAttributesClass of the new volume, or "".
         destination: The PersistentVolume that the PVC will have, or "" until that is decided.
@@ -105,6 +108,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
     node: str = ""
     is_in_service: bool = False
     has_first_pass: bool = False
+    has_watched_stop: bool = False
     is_enlarged: bool = False
     attributes_class: str = ""
     destination: str = ""

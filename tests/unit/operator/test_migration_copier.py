@@ -5,6 +5,7 @@ e2e/tests/test_migration.py runs the copier with the rsync of the image.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import random
@@ -197,7 +198,7 @@ def test_last_pass_catches_up_with_any_changes_between_live_passes(trees: Trees,
         lambda one, _: os.setxattr(one, "user.note", chance.randbytes(2)),
     ]
     for _ in range(4):
-        copy = copier.TreeCopy(trees.source, trees.target, STATE)
+        copy = copier.TreeCopy(trees.source, trees.target, STATE, trust_versions=True)
         checks = count(chance.choice((-1000, -1000, -chance.randrange(30))))
         with suppress(Interrupted):
             copy.make_live_pass(lambda checks=checks: next(checks) >= 0, 0)
@@ -206,7 +207,7 @@ def test_last_pass_catches_up_with_any_changes_between_live_passes(trees: Trees,
         for _ in range(40):
             with suppress(OSError):
                 chance.choice(changes)(*chance.sample(names, 2))
-    copier.copy_tree(trees.source, trees.target, STATE)
+    copier.copy_tree(trees.source, trees.target, STATE, trust_versions=True)
     trees.assert_equal()
 
 
@@ -217,9 +218,11 @@ def test_last_pass_fails_if_the_source_still_changes(trees: Trees, monkeypatch: 
         copier.copy_tree(trees.source, trees.target, STATE)
 
 
-@pytest.mark.parametrize(("is_complete", "read"), [(True, 3 * MiB), (False, 6 * MiB)])
+@pytest.mark.parametrize(
+    ("is_complete", "is_trusted", "read"), [(True, True, 3 * MiB), (False, True, 6 * MiB), (True, False, 6 * MiB)]
+)
 def test_saved_state_spares_the_next_pod_the_unchanged_files_but_only_once(
-    trees: Trees, is_complete: bool, read: int
+    trees: Trees, is_complete: bool, is_trusted: bool, read: int
 ) -> None:
     if copier._file_system_of(trees.source) not in copier._LOCAL_FILE_SYSTEMS:
         pytest.skip("needs a temporary directory on ext4, XFS or Btrfs")
@@ -232,8 +235,33 @@ def test_saved_state_spares_the_next_pod_the_unchanged_files_but_only_once(
         os.truncate(state, state.stat().st_size - 1)
     overwrite(trees.table, MiB, b"change")
     trees.contents = Contents(trees.source, trees.target, is_local=True)
-    assert (trees.contents.load(state), trees.contents.load(state)) == (is_complete, False)
+    assert [trees.contents.load(state, trust_versions=is_trusted) for _ in range(2)] == [is_complete, False]
     assert trees.update(is_live=False) == read
+    trees.assert_equal()
+
+
+@pytest.mark.parametrize("is_mount_dead", [False, True])
+def test_write_whose_ctime_is_lost_with_the_device_is_copied(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch, is_mount_dead: bool
+) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.EIO, "the device is lost")
+
+    state = trees.target / STATE
+    trees.update()
+    files = {path: version for path, version, _ in list_files(trees.source, is_live=True)}
+    if is_mount_dead:
+        # Such a mount does not see what the application writes through a newer one.
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fsync", fail)
+            trees.contents.save(state)
+    overwrite(trees.table, 0, b"commit")
+    if not is_mount_dead:
+        trees.contents.save(state)
+    last_pass = Contents(trees.source, trees.target, is_local=True)
+    last_pass.load(state, trust_versions=True)
+    # After `fdatasync` and a crash, ext4 and XFS have the new data with the old version.
+    last_pass.update(files, lambda _: None, is_live=False)
     trees.assert_equal()
 
 

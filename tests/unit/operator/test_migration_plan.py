@@ -30,6 +30,7 @@ from curve_kubectl.migrate.state import (
     LIVE_OPTION,
     READY_REPORT,
     TOO_SMALL_REPORT,
+    TRUST_OPTION,
     Migration,
     NodeReport,
     Observed,
@@ -883,6 +884,21 @@ def test_new_pod_makes_the_last_pass_after_the_application_has_stopped() -> None
     assert command.run()
     assert phase_of(pod) == "Running"
     cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_last_pass_skips_files_only_if_the_first_one_has_outlasted_the_application(is_evicted: bool) -> None:
+    cluster = in_service()
+    command = Command(cluster, MOVE)
+    command.run(15)
+    pod = find_migration(cluster.observe().labelled)[1].pod
+    cluster.update("app", metadata={"deletionTimestamp": "2027-01-01T00:00:00Z"})
+    assert command.choose().action == "wait"
+    if is_evicted:
+        cluster.delete(pod)
+    del cluster.objects["app"]
+    command.run(until=lambda: command.choose().message == "creating the pod that copies")
+    assert (TRUST_OPTION in command.choose().subject["spec"]["containers"][0]["command"]) != is_evicted
 
 
 @pytest.mark.parametrize("is_volume_deleted", [False, True])
