@@ -82,6 +82,9 @@ async def _ask_kubelets(kube: KubeClient, nodes: Sequence[Node]) -> list[NodeRep
         try:
             async with slots:
                 return NodeReport(node, await kube.list_running_pods(node.name))
+        except PermissionDenied:
+            # This is no fault of the node, which the user would otherwise be told to power off.
+            raise
         except CurveError as error:
             return NodeReport(node, error=error.what or type(error).__name__)
 
@@ -238,6 +241,11 @@ class Migrator:
             if step.action == "ask nodes":
                 try:
                     nodes = self._ask_nodes(found)
+                except PermissionDenied as error:
+                    raise PermissionDenied(
+                        f"cannot ask the nodes whether they use pv/{found.source.name}: {error.what}",
+                        todo=f"Obtain this permission. {HOW_TO_CONTINUE}{self._explain_cancelling(observed)}",
+                    ) from error
                 except CurveError as error:
                     return Step("wait", "waiting for the list of the nodes:", warning=str(error))
                 step = choose(replace(observed, nodes=nodes))

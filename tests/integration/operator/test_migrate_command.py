@@ -23,7 +23,7 @@ from curve_kubectl.migrate.migrator import Migrator
 from curve_kubectl.migrate.state import Request
 from curve_kubectl.migrate.steps import Step
 from curve_operator.names import MIGRATION_KEY
-from curve_storage.errors import AlreadyExists
+from curve_storage.errors import AlreadyExists, PermissionDenied
 from testkit.installation.kubectl_plugin import Plugin
 from tests.integration.csi.installation import CONTROLLERS
 from tests.integration.fs.cluster import until as wait_until
@@ -290,6 +290,20 @@ def test_copy_waits_for_a_node_that_does_not_answer_until_it_is_out_of_service(t
         tenant.take_steps(tenant.move, until=creates_claim)
     finally:
         tenant.kubectl.run("delete", "node/silent")
+
+
+def test_user_who_may_not_ask_the_kubelets_is_not_told_to_power_off_a_node(tenant: Tenant) -> None:
+    tenant.plane.apply(item("Node", "healthy"))
+    try:
+        tenant.take_steps(tenant.move, until=lambda step: "node healthy" in step.message)
+        resources = "--resource=nodes,persistentvolumes,persistentvolumeclaims,pods,csidrivers"
+        tenant.kubectl.run("create", "clusterrole", "reader", "--verb=get,list", resources)
+        tenant.kubectl.run("create", "clusterrolebinding", "reader", "--clusterrole=reader", "--user=reader")
+        migrator = Migrator(JsonKubectl([*tenant.kubectl.options, "--as=reader"], tenant.name), tenant.move, {})
+        with pytest.raises(PermissionDenied, match=f"nodes/proxy.*--back-to {tenant.old}"):
+            migrator.run(3)
+    finally:
+        tenant.kubectl.run("delete", "node/healthy")
 
 
 def test_claim_that_admission_would_refuse_is_left_unchanged(tenant: Tenant) -> None:
