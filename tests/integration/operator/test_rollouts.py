@@ -233,6 +233,18 @@ async def test_daemon_is_not_stopped_while_kubernetes_would_refuse_its_new_pod(
             assert await read_image() == "curve:2"
             await reconcile()
             assert not await list_manifests(kube, Job, cluster.namespace)
+
+            # A policy that refuses only the pod of the check must not prevent all upgrades.
+            kubectl("delete", f"pod/{daemon}-0", "--force")
+            await cluster.until(settled, reconcile)
+            create("Binding", f"{daemon}-0", target={"kind": "Node", "name": "only"})
+            job = await await_check("curve:3")
+            create("LimitRange", "minimum", spec={"limits": [{"type": "Container", "min": {"cpu": "1m"}}]})
+            with pytest.raises(AssertionError, match="minimum cpu usage"):
+                create("Pod", "refused", spec=job["spec"]["template"]["spec"])
+            await reconcile()
+            assert await read_image() == "curve:3"
+            assert not await list_manifests(kube, Job, cluster.namespace)
         finally:
             await operator.close()
             kubectl("delete", "node/only")

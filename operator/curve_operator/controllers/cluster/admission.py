@@ -18,7 +18,10 @@ from curve_kube.quantities import parse_quantity
 from curve_operator.model.actions import Restart
 from curve_operator.model.obstacles import Obstacle, ObstacleReason
 from curve_operator.planning.scheduling import Amounts, spec_of, total_limits, total_requests
-from curve_storage.errors import AlreadyExists, CurveError
+from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PermissionDenied
+from curve_storage.telemetry import logs
+
+log = logs.get("curve_operator.controllers.cluster")
 
 
 async def find_refusals(kube: KubeClient, namespace: str, restarts: Sequence[Restart]) -> dict[str, Obstacle]:
@@ -34,6 +37,21 @@ async def find_refusals(kube: KubeClient, namespace: str, restarts: Sequence[Res
         refusals |= check_quota(quota, restarts)
     answers = await asyncio.gather(*(_try_to_create(kube, each.workload) for each in restarts))
     return refusals | {each.name: answer for each, answer in zip(restarts, answers, strict=True) if answer}
+
+
+async def find_refused_jobs(kube: KubeClient, jobs: Sequence[Manifest]) -> set[str]:
+    """Return the names of the Jobs whose pods the API server refuses. A dry run that gets no answer is no refusal."""
+    refused = set()
+    for job in jobs:
+        name = job["metadata"]["name"]
+        try:
+            await kube.create(Pod, _build_pod(job), dry_run=True)
+        except (InvalidArgument, PermissionDenied) as error:
+            log.warning("the pod of a Job would be refused", job=name, error=error.what)
+            refused.add(name)
+        except CurveError as error:
+            log.warning("failed to make a dry run for the pod of a Job", job=name, error=error.what)
+    return refused
 
 
 async def _try_to_create(kube: KubeClient, workload: Manifest) -> Obstacle | None:
@@ -58,7 +76,7 @@ def _describe_error(error: CurveError) -> Obstacle:
 
 
 def _build_pod(workload: Manifest) -> Manifest:
-    """Return the first pod of a StatefulSet, as its controller would create it."""
+    """Return the first pod of a StatefulSet or a Job, as its controller would create it."""
     name = f"{workload['metadata']['name']}-0"
     template = workload["spec"]["template"]
     claims = [each["metadata"]["name"] for each in workload["spec"].get("volumeClaimTemplates", ())]

@@ -8,7 +8,7 @@ module performs no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
@@ -35,16 +35,31 @@ OVERDUE_AFTER = timedelta(minutes=5)
 
 @dataclass
 class ImageChecks:
-    """The actions on the Jobs, and why StatefulSets must not restart yet, by their names."""
+    """The state of the checks that a plan needs.
+
+    Attributes:
+        actions: The actions on the Jobs.
+        obstacles: Why StatefulSets must not restart yet, by their names.
+        unstarted: The manifests of the unfinished Jobs that have no pod.
+    """
 
     actions: list[Action] = field(default_factory=list)
     obstacles: dict[str, Obstacle] = field(default_factory=dict)
+    unstarted: list[Manifest] = field(default_factory=list)
 
 
 def plan_image_checks(
-    settings: ClusterSettings, observed: ObservedCluster, restarts: Sequence[Restart], now: datetime
+    settings: ClusterSettings,
+    observed: ObservedCluster,
+    restarts: Sequence[Restart],
+    now: datetime,
+    refused: Collection[str] = (),
 ) -> ImageChecks:
-    """Plan the checks that these restarts need, and the deletion of all others."""
+    """Plan the checks that these restarts need, and the deletion of all others.
+
+    `refused` names the Jobs whose pods the API server does not admit. They are left out, or a LimitRange or a full
+    ResourceQuota that admits the daemons would prevent all upgrades.
+    """
     checks = ImageChecks()
     # The daemons of one node share a check.
     results: dict[str, Obstacle | None] = {}
@@ -55,8 +70,10 @@ def plan_image_checks(
             if _needs_check(settings, observed, pod, container.image):
                 job = build_job(settings, pod.spec.node_name, container)
                 name = job["metadata"]["name"]
+                if name in refused:
+                    continue
                 if name not in results:
-                    results[name] = _follow_check(observed, job, now, checks.actions)
+                    results[name] = _follow_check(observed, job, now, checks)
                 if obstacle := results[name]:
                     obstacles.append(obstacle)
         if obstacles:
@@ -79,7 +96,7 @@ def _needs_check(settings: ClusterSettings, observed: ObservedCluster, old: Pod,
     return all(each.image != image for pod in (old, *ready) for each in pod.spec.containers)
 
 
-def _follow_check(observed: ObservedCluster, job: Manifest, now: datetime, actions: list[Action]) -> Obstacle | None:
+def _follow_check(observed: ObservedCluster, job: Manifest, now: datetime, checks: ImageChecks) -> Obstacle | None:
     """Create or repeat a check if necessary, and return its obstacle, or None if it has succeeded."""
     name = job["metadata"]["name"]
     spec = spec_of(job).template.spec
@@ -87,17 +104,20 @@ def _follow_check(observed: ObservedCluster, job: Manifest, now: datetime, actio
     running = Obstacle(ObstacleReason.CHECKING_IMAGE, f"the Job {name} is checking {subject}", "")
     live = observed.get(Job, name)
     if live is None:
-        actions.append(Apply(job, f"{subject} must be checked before a daemon is stopped there"))
+        checks.actions.append(Apply(job, f"{subject} must be checked before a daemon is stopped there"))
+        checks.unstarted.append(job)
         return running
     if live.status.succeeded:
         return None
     age = now - parse_time(live.metadata.creation_timestamp)
-    pods = (pod for pod in observed.pods if pod.name.startswith(f"{name}-"))
+    pods = [pod for pod in observed.pods if pod.name.startswith(f"{name}-")]
+    if not pods:
+        checks.unstarted.append(job)
     failure = next(filter(None, (pod_failure(pod) or pod.status.message for pod in pods)), "")
     if is_true(live.status.conditions, "Failed"):
         failure = failure or f"the Job {name} has failed: see its events"
         if age > REPEAT_AFTER:
-            actions.append(Delete(Job, name, f"{subject} is to be checked again"))
+            checks.actions.append(Delete(Job, name, f"{subject} is to be checked again"))
     elif age > OVERDUE_AFTER:
         failure = failure or f"the Job {name} has not finished: see its events and those of its pod"
     if not failure:

@@ -17,7 +17,7 @@ from curve_kube.objects.custom import CurveCluster
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.cluster import metrics
-from curve_operator.controllers.cluster.admission import find_refusals
+from curve_operator.controllers.cluster.admission import find_refusals, find_refused_jobs
 from curve_operator.controllers.cluster.apply import apply_plan
 from curve_operator.controllers.cluster.image_checks import plan_image_checks
 from curve_operator.controllers.cluster.observe import observe, observe_path_conflicts
@@ -111,6 +111,8 @@ class ClusterReconciler:
         plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
         # A refusal only removes restarts from the plan, so those that remain have been checked.
         checks = plan_image_checks(settings, observed, plan.restarts, now)
+        if refused := await find_refused_jobs(self.kube, checks.unstarted):
+            checks = plan_image_checks(settings, observed, plan.restarts, now, refused)
         if refusals := checks.obstacles | await find_refusals(self.kube, settings.namespace, plan.restarts):
             observed = replace(observed, refusals=refusals)
             plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
