@@ -557,7 +557,7 @@ class StandbyContent(_message.Message):
     offset: _builtins.int
     """While receiving."""
     nonce: _builtins.str
-    """While receiving or reverting."""
+    """While receiving or reverting, or at a point after a rescue."""
     @_builtins.property
     def point(self) -> Global___PointId:
         """At a point."""
