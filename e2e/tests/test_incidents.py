@@ -259,3 +259,29 @@ def test_rollout_stops_no_chunkserver_on_a_cordoned_or_tainted_node(
     finally:
         box.kubectl("patch", "node", node, "--type=merge", '--patch={"spec": {"unschedulable": null, "taints": null}}')
     box.wait("the rollout finishes", lambda: not list_pods(node) & kept and is_settled(installation), 600, every=2)
+
+
+def test_image_that_cannot_be_pulled_stops_no_daemon(
+    box: KubeCluster, installation: Installation, observer: Observer
+) -> None:
+    def list_daemons() -> set[str]:
+        found = (each for name in ("mds", "chunkserver", "metaserver") for each in pods(box, name))
+        return {each["metadata"]["uid"] for each in found if "deletionTimestamp" not in each["metadata"]}
+
+    def is_named() -> bool:
+        return all(
+            each.code == "rollout_blocked" and "curve:missing" in each.evidence for each in observer.ask_doctor()
+        )
+
+    before = list_daemons()
+    spec = installation.values["cluster"]["spec"]
+    spec["image"] = "localhost/curve:missing"
+    try:
+        installation.release()
+        box.wait("doctor names the image", is_named, 300, every=5)
+        assert find_condition(installation, "RolloutBlocked")["reason"] == "ImageUnavailable"
+    finally:
+        del spec["image"]
+        installation.release()
+    box.wait("the cluster is ready", lambda: is_settled(installation), 600, every=2)
+    assert list_daemons() == before
