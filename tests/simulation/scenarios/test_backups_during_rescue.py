@@ -95,12 +95,17 @@ def test_backup_fails_if_its_snapshot_is_rescued_while_it_is_read(monkeypatch: p
 
 def test_backup_waits_until_the_survivor_has_the_clone_that_it_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            await site.clone("/v", "/twin")
+            numbers.append((await site.snapshot("/twin@missed")).sn)
+
         service = await BackupService.start(site)
         await site.create("/v", "abcd")
         gate = Gate(monkeypatch, VolumeRescue, "_repair")
-        rescuing = asyncio.ensure_future(site.rescue_after(lambda: site.clone("/v", "/twin")))
+        numbers: list[int] = []
+        rescuing = asyncio.ensure_future(site.rescue_after(missed))
         await gate.reached.wait()
-        task = await service.start_backup("/twin")
+        task = await service.start_backup("/twin", "early", numbers[0])
         await asyncio.sleep(5)
         gate.opened.set()
         await rescuing

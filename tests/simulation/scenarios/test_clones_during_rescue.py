@@ -11,6 +11,7 @@ import pytest
 
 from curve_storage.cli.connect import snapshot_ref, volume_ref
 from curve_storage.errors import DeadlineExceeded, Unavailable
+from curve_storage.mds.rescue import volumes
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.mds.snapshots import retirement
 from curve_storage.mds.volumes.cuts import Cuts
@@ -160,6 +161,50 @@ def test_cut_from_before_the_rescue_does_not_drop_the_snapshot_of_a_missed_clone
         gates: list[Gate] = []
         await site.create("/v", "abcd")
         await rescue_slowly(site, missed, None, send)
+        await site.expect({"/clone": "abcd"})
+        await site.check_nothing_leaks()
+
+    run(scenario)
+
+
+def test_snapshot_that_is_requested_between_two_fences_does_not_empty_a_missed_clone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With many volumes, a source is fenced in an earlier batch than its clone."""
+
+    async def scenario(site: Rescuer) -> None:
+        monkeypatch.setattr(volumes, "_CONCURRENT_VOLUMES", 1)
+        gate = Gate(monkeypatch, VolumeRescue, "_fence_volume", free=1)
+        await site.create("/v", "abcd")
+        rescuing = asyncio.ensure_future(site.rescue_after(partial(clone_and_settle, site, "/clone")))
+        await gate.reached.wait()
+        taking = asyncio.ensure_future(retry_until_ready(partial(site.snapshot, "/v@early")))
+        # The request first tries to measure the volume's snapshots.
+        await asyncio.sleep(4)
+        gate.opened.set()
+        await rescuing
+        await taking
+        await site.expect({"/v@early": "abcd", "/clone": "abcd"})
+
+    run(scenario)
+
+
+def test_rollback_and_deletions_before_the_repair_keep_a_missed_clone() -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            await clone_and_settle(site, "/clone")
+            await site.snapshot("/clone@first")
+
+        async def change() -> None:
+            with suppress(Unavailable, DeadlineExceeded):
+                await site.mds.snapshots.Rollback(snapshots_pb2.RollbackRequest(snapshot=snapshot_ref("/clone@first")))
+            await site.delete("/v")
+            await site.delete("/clone@first")
+            await let_cleaner_run()
+
+        await site.create("/v", "abcd")
+        await rescue_slowly(site, missed, None, change)
+        await site.settle()
         await site.expect({"/clone": "abcd"})
         await site.check_nothing_leaks()
 

@@ -37,6 +37,7 @@ from curve_storage.mds.state.records import CLONING, EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.view.lost_data import has_lost_data
 from curve_storage.mds.volumes import paths
+from curve_storage.mds.volumes.attachment import check_repaired
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.instant_restores import InstantRestores
@@ -204,6 +205,8 @@ class Snapshots:
         """Return why a snapshot of a volume would time out, and so hold up those of others, or an empty string."""
         if entry.status == CLONING:
             return "it is still being cloned or rolled back"
+        if entry.needs_repair:
+            return "a rescue of its copysets has not finished"
         if has_lost_data(self._tables, entry.id):
             return "some of its data was only on lost disks"
         monitor = self._context.monitor
@@ -252,6 +255,8 @@ class Snapshots:
         where = self._tables.path(entry)
         # If the metadata was restored without lost disks, the volume's records may lack segments or snapshots.
         restore_findings.check_nothing_missing(self._tables, "take a snapshot")
+        # The new cut could be the first to reach the survivor of a rescue, without the snapshot of a missed clone.
+        check_repaired(self._tables, entry)
         # Only the replication that holds a standby volume may take snapshots of it.
         if holder is None:
             standby.check_not_held(entry.holder, "take a snapshot, a clone or a backup of", where)
