@@ -160,6 +160,33 @@ def test_restore_checks_again_what_it_had_found_complete_before_a_rescue(
     run(scenario)
 
 
+@pytest.mark.parametrize("free", [0, 1])
+def test_staged_restore_waits_until_the_survivor_has_its_chunks(free: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The restore's query (0) or write (1) is already on its way, and its next attempts also precede the repair."""
+
+    async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            tasks.append(await service.manager.restore(backup, TargetVolume(path="/restored")))
+            await request.reached.wait()
+
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        backup = await service.back_up("/v")
+        request = Gate(monkeypatch, RestoreWriter, "_call", free=free)
+        repair = Gate(monkeypatch, VolumeRescue, "_repair")
+        tasks: list[Task] = []
+        rescuing = asyncio.ensure_future(site.rescue_after(missed))
+        await repair.reached.wait()
+        request.opened.set()
+        await asyncio.sleep(15)
+        repair.opened.set()
+        await rescuing
+        await service.finish(tasks[0].id)
+        await site.expect({"/restored": "abcd"})
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("kind", ["backup", "copy"])
 @pytest.mark.parametrize("is_named", [False, True])
 def test_task_that_is_resumed_after_the_rescue_of_its_snapshot_fails(

@@ -7,6 +7,7 @@ The chunkservers apply a fill only to unrestored blocks, so it never overwrites 
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 
 import msgspec
 
@@ -17,7 +18,7 @@ from curve_storage.block.client.split import split_range
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Cancelled
+from curve_storage.errors import Cancelled, PermissionDenied
 from curve_storage.proto import backups_pb2
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 from curve_storage.wire.messages import MessageType
@@ -110,5 +111,11 @@ class RestoreWriter:
     async def _call(self, kind: int, request: FillRequest | UnrestoredRequest, data: Buffer) -> memoryview:
         meta = msgspec.msgpack.encode(request)
         # The client asks for the header before each attempt. That of a restore is the same every time.
-        reply = await self._calls.call(kind, request.group, lambda _generation, _error: meta, data, length=ANY_LENGTH)
+        send = partial(self._calls.call, kind, request.group, lambda _generation, _error: meta, data, length=ANY_LENGTH)
+        try:
+            reply = await send()
+        except PermissionDenied:
+            # The survivor of a rescue may have missed the allocation. The MDS opens no segment until it has sent that.
+            await self.renew_or_reopen(self.generation)
+            reply = await send()
         return reply.payload

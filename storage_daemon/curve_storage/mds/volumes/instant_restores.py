@@ -23,6 +23,7 @@ from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SegmentRecord
+from curve_storage.mds.volumes.attachment import check_repaired
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.units import SEGMENT_SIZE
 
@@ -110,6 +111,7 @@ class InstantRestores:
     async def segment_to_fill(self, volume: int, offset: int, timeout: float) -> SegmentRecord:
         """Return the first segment that a volume has had at `offset`. A rollback replaces it by a clone of it."""
         present = await self.segment(volume, offset, timeout)
+        check_repaired(self._tables, self.find(volume))
         replaced = (each for each in self._tables.held_segments(volume) if each.index == present.index)
         return min([present, *replaced], key=lambda each: each.first_chunk)
 
