@@ -11,6 +11,7 @@ import pytest
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.connect import volume_ref
+from curve_storage.errors import Aborted
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.snapshots import restore
 from curve_storage.mds.rescue.volumes import VolumeRescue
@@ -183,6 +184,31 @@ def test_staged_restore_waits_until_the_survivor_has_its_chunks(free: int, monke
         await rescuing
         await service.finish(tasks[0].id)
         await site.expect({"/restored": "abcd"})
+
+    run(scenario)
+
+
+def test_list_of_changed_blocks_fails_if_it_spans_a_rescue(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The survivor has missed the writes in the base and those that undo them, so it finds no difference."""
+
+    async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            await site.write("/v", "wxyz")
+            bases.append((await site.snapshot("/v@base")).sn)
+            await site.write("/v", "abcd")
+            await site.snapshot("/v@next")
+            listing.append(asyncio.ensure_future(site.extents("/v@next", bases[0])))
+            await gate.reached.wait()
+
+        await site.create("/v", "abcd")
+        gate = Gate(monkeypatch, SnapshotReader, "_compare")
+        bases: list[int] = []
+        listing: list[asyncio.Future[list[tuple[int, int]]]] = []
+        await site.rescue_after(missed)
+        gate.opened.set()
+        with pytest.raises(Aborted, match="rescue"):
+            assert await listing[0], "changed blocks are omitted"
+        assert await site.extents("/v@next", bases[0]) == [(0, 2 * GiB)]
 
     run(scenario)
 

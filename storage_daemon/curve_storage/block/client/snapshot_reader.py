@@ -14,6 +14,7 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import NamedTuple
 
 import msgspec
@@ -27,6 +28,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import (
+    Aborted,
     Cancelled,
     ChunkNotExist,
     Corruption,
@@ -239,16 +241,21 @@ class SnapshotReader:
         Raises:
             SnapshotGone: The older snapshot does not exist.
         """
+        async with aclosing(self._windows(base_sn, offset)) as windows:
+            async for changes in windows:
+                for change in changes:
+                    yield change
+
+    async def _windows(self, base_sn: int, offset: int) -> AsyncGenerator[list[ChunkChange], None]:
+        """Yield the results of `chunks` in one list for every CONCURRENT_SEGMENTS segments."""
         base = await self._open_base(base_sn) if base_sn else None
         try:
             allocated = {*self._segments, *(base._segments if base else ())}
             segments = sorted(each for each in allocated if each >= offset // SEGMENT_SIZE)
             for first in range(0, len(segments), CONCURRENT_SEGMENTS):
                 window = segments[first : first + CONCURRENT_SEGMENTS]
-                for changes in await gather_or_cancel(self._compare(each, base) for each in window):
-                    for change in changes:
-                        if change.bitmap and change.index >= offset // CHUNK_SIZE:
-                            yield change
+                compared = await gather_or_cancel(self._compare(each, base) for each in window)
+                yield [each for each in chain(*compared) if each.bitmap and each.index >= offset // CHUNK_SIZE]
         finally:
             if base is not None:
                 await base.close()
@@ -278,12 +285,17 @@ class SnapshotReader:
         """Yield the (offset, length) byte ranges of the snapshot that have data, none of which starts before `offset`.
 
         With `base_sn`, yield the ranges that may differ from that older snapshot instead.
+
+        Raises:
+            Aborted: The volume was rescued since the snapshot was opened. No range before the last one was omitted.
         """
         # Adjacent ranges are joined in [start, end), which is yielded when a gap follows.
         start = end = offset
-        async with aclosing(self.chunks(base_sn, offset)) as changes:
-            async for change in changes:
-                for position, length in change.extents():
+        async with aclosing(self._windows(base_sn, offset)) as windows:
+            async for changes in windows:
+                # A caller may resume after the last range that it has received, so one check at the end is too late.
+                await self._check_not_rescued()
+                for position, length in chain.from_iterable(each.extents() for each in changes):
                     if position > end:
                         if end > start:
                             yield start, end - start
@@ -291,6 +303,14 @@ class SnapshotReader:
                     end = max(end, position + length)
         if end > start:
             yield start, end - start
+
+    async def _check_not_rescued(self) -> None:
+        if (await self.describe_again()).rescued_epoch != self.snapshot.rescued_epoch:
+            raise Aborted(
+                "cannot finish the list of blocks: a rescue may have lost changes since it began",
+                where=self.where,
+                todo="Retry",
+            )
 
     async def written_blocks(self, segment: int) -> dict[int, int]:
         """Return the bitmap of the blocks that have data for each chunk of one segment, by the chunk's position."""
