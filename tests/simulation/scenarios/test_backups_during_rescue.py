@@ -12,12 +12,12 @@ from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.connect import volume_ref
 from curve_storage.errors import Aborted
-from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.admin import lifecycle, partitions, quotas
 from curve_storage.fs.snapshots import restore
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
-from curve_storage.snapshotclone.steps import instant_restore, task_run
+from curve_storage.snapshotclone.steps import directory_steps, instant_restore, task_run
 from curve_storage.snapshotclone.steps.directory_steps import FileReader
 from curve_storage.units import GiB
 from tests.simulation.cluster.snapshotclone import BackupService
@@ -323,6 +323,38 @@ def test_backups_of_a_shared_pvc_equal_it_across_a_rescue(is_resumed: bool, monk
         assert await read_shared_backup(site, service, after) == site.files
 
     run(scenario, files=True)
+
+
+def test_backup_of_a_shared_pvc_fails_if_only_the_root_has_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        cluster = site.connection
+        await lifecycle.create(cluster, FILESYSTEM, store="/store", options={})
+        await partitions.grow(cluster, FILESYSTEM, 2)
+        await quotas.create(cluster, FILESYSTEM, CLAIM, max_bytes=GiB, partition=1)
+        service = await BackupService.start(site)
+        (record,) = site.tables.filesystems.values()
+        root, other = (site.tables.copysets[key].members for key in record.partitions)
+        holders = [each for each in site.disks if site.ids[each] in other]
+        survivor, *lost = sorted(holders, key=lambda each: site.ids[each] not in root)
+        assert sum(site.ids[each] in root for each in lost) == 1, "the root must keep its quorum"
+        await asyncio.sleep(1)
+        site.stop(survivor)
+        gate = Gate(monkeypatch, directory_steps, "_add_pages")
+        task = await start_shared_backup(service, "running")
+        await gate.reached.wait()
+        await site.lose(*lost)
+        site.start(survivor)
+        await asyncio.sleep(3)
+        await site.rescue(*lost)
+        await site.until("the rescue has begun", site.rescues)
+        await site.until("the rescue has finished", lambda: not site.rescues())
+        gate.opened.set()
+        await asyncio.sleep(20)
+        assert service.runner.get(task).ended, service.runner.get_error(service.runner.get(task))
+        assert "rescue" in str(service.runner.get(task).error)
+        await service.finish(await start_shared_backup(service, "again"))
+
+    run(scenario, files=True, disks=4, replicas=3)
 
 
 def test_restore_of_a_shared_pvc_starts_again_after_a_rescue_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from curve_storage.errors import Aborted, CurveError, NotFound
+from curve_storage.errors import Aborted, CurveError, DataLost, NotFound
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
@@ -50,13 +50,20 @@ async def pinned(session: MaintenanceSession, name: str) -> AsyncIterator[Snapsh
 async def read_pages(metadata: MetadataClient, snapshot: Snapshot, tree: SnapshotTree) -> AsyncIterator[list[TreeItem]]:
     """Yield the metadata of one directory tree of a snapshot, page by page.
 
-    Raises Aborted if the snapshot has been removed.
+    Raises Aborted if the snapshot has been removed, and DataLost if a rescue has lost a page.
     """
     for page in range(tree.first_page, tree.first_page + tree.pages):
         query = GetSnapshotPage(snapshot.id, page)
         # Requests are routed by inode number, whose high bits are the partition.
         reply = await metadata.query(tree.partition << INO_BITS, query, expected=(errno.ESTALE,))
         if reply.errno:
+            # A deletion removes the name before the pages.
+            if (named := await find(metadata, snapshot.name)) is not None and named.id == snapshot.id:
+                raise DataLost(
+                    f"cannot read the snapshot: partition {tree.partition} has lost its list of files in a rescue",
+                    where=snapshot.name,
+                    todo="Delete it, and use another snapshot or a backup",
+                )
             raise Aborted("the snapshot was deleted while it was being read", where=snapshot.name)
         yield decode_items(reply.items)
 
