@@ -32,6 +32,17 @@ def with_second_pool(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Site, Si
         yield a, b, machine
 
 
+def take_unsent_point(site: Site, **contents: str) -> None:
+    """Fill the store, and wait for a point with these contents."""
+    site.apply(interval_seconds=3600)
+    site.sleep(5)
+    site.write(**contents)
+    taken = set(site.snapshots())
+    site.store.full = True
+    site.apply(interval_seconds=5)
+    site.until(lambda: set(site.snapshots()) - taken)
+
+
 def test_points_go_on_without_an_unavailable_volume_which_rejoins_with_its_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -58,13 +69,7 @@ def test_points_go_on_without_an_unavailable_volume_which_rejoins_with_its_chang
 
 def test_point_that_cannot_be_read_any_more_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     with with_second_pool(monkeypatch) as (a, b, machine):
-        a.apply(interval_seconds=3600)
-        a.sleep(5)
-        a.write(data="bbbb", cache="bbbb")
-        taken = set(a.snapshots())
-        a.store.full = True
-        a.apply(interval_seconds=5)
-        a.until(lambda: set(a.snapshots()) - taken)
+        take_unsent_point(a, data="bbbb", cache="bbbb")
         a.world.kill(machine.process, power=False)
         a.store.full = False
         b.until(lambda: b.read_point() == {"data": "bbbb", "cache": "aaaa"}, 400, 2)
@@ -114,3 +119,19 @@ def test_volume_that_is_being_restored_holds_up_neither_points_nor_a_demotion() 
         a.demote()
         b.promote()
         assert b.read()["restored"] == "r..r"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deletion", ["none", "trash", "force"])
+def test_point_is_replaced_if_its_unavailable_volume_is_removed(deletion: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with with_second_pool(monkeypatch) as (a, b, machine):
+        take_unsent_point(a, data="bbbb", cache="bbbb")
+        a.world.kill(machine.process, power=False)
+        a.apply(0, "data", interval_seconds=3600)
+        if deletion != "none":
+            volume = mds_pb2.VolumeRef(path="/cache")
+            request = mds_pb2.DeleteVolumeRequest(volume=volume, force=deletion == "force", keep_snapshots=True)
+            a.call(a.admin.mds.namespace.DeleteVolume, request)
+        a.store.full = False
+        b.until(lambda: b.read_point() == {"data": "bbbb"}, 300, 2)
+        b.until(lambda: [b.do(b.admin.read(each.path)) for each in b.status().retained] == ["aaaa"])

@@ -13,8 +13,10 @@ is left out in two cases:
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 
 from curve_storage.clock import Clock
+from curve_storage.errors import NotFound
 from curve_storage.model.standby_content import PointId
 from curve_storage.proto.mds_pb2 import VolumeRef
 from curve_storage.proto.snapshots_pb2 import Snapshot
@@ -40,15 +42,23 @@ class Absences:
         self._local = local
         self._clock = clock
         self._since_refused: dict[str, Stopwatch] = {}
+        self._unavailable_former: set[int] = set()
+        """The IDs of the unavailable volumes that have left the replication. An unsent point may still have them."""
 
     async def check(self) -> None:
         """Ask the MDS which volumes can have a snapshot now. A standby leaves none out."""
         local = self._local
         refusals = {}
-        for uid, member in local.record.active.items() if local.record.settings.role == "primary" else ():
-            if refusal := (await local.context.mds.snapshots.CheckReady(VolumeRef(id=member.volume_id))).refusal:
-                refusals[uid] = refusal
+        former = set[int]()
+        for member in local.record.members if local.record.settings.role == "primary" else ():
+            with suppress(NotFound):
+                refusal = (await local.context.mds.snapshots.CheckReady(VolumeRef(id=member.volume_id))).refusal
+                if refusal and member.has_left:
+                    former.add(member.volume_id)
+                elif refusal:
+                    refusals[member.uid] = refusal
         self.refusals = refusals
+        self._unavailable_former = former
         self._since_refused = {uid: self._since_refused.get(uid) or Stopwatch.started(self._clock) for uid in refusals}
 
     def find_left_out(self, base: Point | None) -> dict[str, str]:
@@ -76,14 +86,18 @@ class Absences:
         return {uid: base.snapshots[uid] for uid in left_out if base and _is_in(base, members[uid])}
 
     def find_unsendable(self, base: Point | None, *, is_full_copy: bool) -> frozenset[PointId]:
-        """Return the points after the base that cannot be uploaded, because they need a volume that is left out."""
+        """Return the points after the base that cannot be uploaded, because they need an unavailable volume."""
+        former = self._unavailable_former - {each.volume_id for each in self._local.record.active.values()}
         left_out = self.find_left_out(base).keys() & self.refusals.keys()
         in_base = {uid: each.sn for uid, each in self.find_carried(left_out, None if is_full_copy else base).items()}
         return frozenset(
             key
             for key, point in self._local.points.items()
             if (base is None or key > base.label.id)
-            and any(each.sn != in_base.get(uid) for uid, each in point.snapshots.items() if uid in left_out)
+            and any(
+                each.volume_id in former or (uid in left_out and each.sn != in_base.get(uid))
+                for uid, each in point.snapshots.items()
+            )
         )
 
     def _is_awaited(self, member: Member, base: Point | None) -> bool:

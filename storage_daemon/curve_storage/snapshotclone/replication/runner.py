@@ -402,6 +402,9 @@ class Runner:
                 self.exchange.check_read()
                 await self._receive(offer)
             case actions.DeletePoints(points):
+                # A point that is given up unsent is replaced at once, instead of after another interval.
+                if max(local.points) in points:
+                    self._schedule.make_due()
                 await local.delete_points(points)
             case actions.Demote(number):
                 await promotion.demote(local, number)
