@@ -260,3 +260,18 @@ def test_rescued_standby_gets_its_full_copy_while_a_volume_is_unavailable(monkey
         assert [b.do(b.admin.read(each.path)) for each in b.status().retained] == ["aaaa"]
         machine.process.start()
         b.wait_for_point(data="bbbb", cache="aaaa")
+
+
+def test_first_point_after_the_acceptance_has_the_repairs() -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(a)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        rescue(a)
+        a.until(lambda: "curve rescue --accept" in a.status().message)
+        a.write(**THIRD)
+        a.apply(interval_seconds=3600)
+        a.stop()
+        accept(a)
+        a.start()
+        expect_next_point(b, THIRD)

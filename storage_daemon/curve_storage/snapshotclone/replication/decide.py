@@ -71,7 +71,7 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if send:
         if is_sent:
             return None
-        # The next point has the same writes, except those to the volume that is unavailable or has left.
+        # The next point has the same writes, except those to a volume that is unavailable or has left.
         return DeletePoints((send.point,)) if send.point in site.unsendable_points - site.busy_points else send
     # Nothing is left to send, so at most one point is ever on its way, and an outage builds no backlog.
     has_standby = own.role == "primary" and peer is not None and peer.role == "standby"

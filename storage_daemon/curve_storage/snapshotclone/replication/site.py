@@ -26,8 +26,8 @@ class Site:
         is_forced: The user has requested a change of role that does not wait for the other site or the applications.
         is_deleting: The deletion of the replication has been requested.
         busy_points: The points that full copies or backups are reading, or whose snapshots later points carry.
-        unsendable_points: The points that are not uploaded, because one of their volumes remains unavailable, or was
-            rescued and has left.
+        unsendable_points: The points that are not uploaded, because one of their volumes remains unavailable, or
+            because they were taken before a rescue was accepted.
         has_unavailable_volume: At a primary, the MDS cannot take a snapshot of some volume.
         is_held: At least one of its volumes is held.
         is_in_use: At least one of its volumes is attached to, or opened by, something other than the replication.

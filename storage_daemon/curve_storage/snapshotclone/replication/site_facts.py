@@ -10,7 +10,6 @@ is incomplete. `local.all_points` has both.
 
 from __future__ import annotations
 
-from curve_storage.errors import FailedPrecondition
 from curve_storage.model.standby_content import AtPoint, PointId
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point
 
@@ -65,25 +64,22 @@ def needs_full_copy(local: LocalVolumes, base: Point | None) -> bool:
     return local.record.settings.role == "standby" and any(each.predates_rescue for each in snapshots)
 
 
-def find_points_with_abandoned_volumes(local: LocalVolumes) -> frozenset[PointId]:
-    """Return a primary's points that have a rescued volume which has left, such as one that a restore has replaced.
+def find_outdated_points(local: LocalVolumes) -> frozenset[PointId]:
+    """Return a primary's point that has waited for a rescue, once its volumes are accepted, replaced or removed.
 
-    Such a point is not sent, so that the standby retains its intact copy of that volume.
+    That point is never sent. It lacks the administrator's repairs, and would overwrite the standby's intact copy of a
+    volume that has left.
     """
-    if local.record.settings.role != "primary":
+    record = local.record
+    is_waiting = any(each.volume_id in local.rescued for each in record.active.values())
+    if record.settings.role != "primary" or is_waiting:
         return frozenset()
-    abandoned = local.rescued - {each.volume_id for each in local.record.active.values()}
-    return frozenset(key for key, point in local.points.items() if not abandoned.isdisjoint(point.label.volumes))
+    return frozenset(each for each in local.points if each == record.withheld_point)
 
 
-def check_rescue_accepted(local: LocalVolumes, point: Point) -> None:
-    """Refuse to send a point that may have lost writes in a rescue, because the other site may still have those."""
-    if rescued := [each.volume_path for each in point.snapshots.values() if each.volume_id in local.rescued]:
-        raise FailedPrecondition(
-            "cannot send a recovery point: the volume was rescued, and the other site may have writes that it lacks",
-            where=rescued[0],
-            todo="Fail over to the other site, or check the volume and run: curve rescue --accept",
-        )
+def find_rescued_paths(local: LocalVolumes, point: Point) -> list[str]:
+    """Return the paths of the volumes of a point whose rescue has not been accepted."""
+    return [each.volume_path for each in point.snapshots.values() if each.volume_id in local.rescued]
 
 
 def has_lost_volume(local: LocalVolumes) -> bool:
