@@ -65,6 +65,11 @@ class SnapshotsStub:
                 request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                 _registered_method=True)
+        self.Ungroup = channel.unary_unary(
+                '/curve.snapshots.v1.Snapshots/Ungroup',
+                request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.UngroupRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                _registered_method=True)
         self.Open = channel.unary_unary(
                 '/curve.snapshots.v1.Snapshots/Open',
                 request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.OpenRequest.SerializeToString,
@@ -135,6 +140,13 @@ class SnapshotsServicer:
 
     def Delete(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Ungroup(self, request, context):
+        """Takes a snapshot out of its group, so that it outlasts the deletion of the group.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -210,6 +222,11 @@ def add_SnapshotsServicer_to_server(servicer, server):
             'Delete': grpc.unary_unary_rpc_method_handler(
                     servicer.Delete,
                     request_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.DeleteRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            ),
+            'Ungroup': grpc.unary_unary_rpc_method_handler(
+                    servicer.Ungroup,
+                    request_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.UngroupRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             ),
             'Open': grpc.unary_unary_rpc_method_handler(
@@ -404,6 +421,33 @@ class Snapshots:
             target,
             '/curve.snapshots.v1.Snapshots/Delete',
             curve__storage_dot_proto_dot_snapshots__pb2.DeleteRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Ungroup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.snapshots.v1.Snapshots/Ungroup',
+            curve__storage_dot_proto_dot_snapshots__pb2.UngroupRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
             options,
             channel_credentials,

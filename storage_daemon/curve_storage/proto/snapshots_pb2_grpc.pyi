@@ -43,6 +43,8 @@ class SnapshotsStub:
     Get: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.SnapshotRef, _snapshots_pb2.Snapshot]
     List: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ListRequest, _snapshots_pb2.SnapshotList]
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]
+    Ungroup: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.UngroupRequest, _mds_pb2.Empty]
+    """Takes a snapshot out of its group, so that it outlasts the deletion of the group."""
     Open: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.OpenRequest, _snapshots_pb2.OpenReply]
     Clone: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.CloneRequest, _mds_pb2.VolumeReply]
     """Fails with the error `full_copy_required` if the new volume cannot share the data of its source."""
@@ -66,6 +68,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     Get: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.SnapshotRef, _snapshots_pb2.Snapshot]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ListRequest, _snapshots_pb2.SnapshotList]  # type: ignore[assignment]
     Delete: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]  # type: ignore[assignment]
+    Ungroup: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.UngroupRequest, _mds_pb2.Empty]  # type: ignore[assignment]
+    """Takes a snapshot out of its group, so that it outlasts the deletion of the group."""
     Open: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.OpenRequest, _snapshots_pb2.OpenReply]  # type: ignore[assignment]
     Clone: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.CloneRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     """Fails with the error `full_copy_required` if the new volume cannot share the data of its source."""
@@ -122,6 +126,14 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshots_pb2.DeleteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def Ungroup(
+        self,
+        request: _snapshots_pb2.UngroupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]:
+        """Takes a snapshot out of its group, so that it outlasts the deletion of the group."""
 
     @_abc_1.abstractmethod
     def Open(

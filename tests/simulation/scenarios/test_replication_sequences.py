@@ -692,7 +692,9 @@ def test_standby_that_lost_one_volume_keeps_the_last_point_of_a_half_applied_one
         a.apply(pb.ROLE_PRIMARY, *FIRST, interval_seconds=2)
         b.wait_for(pb.PHASE_FAILING, "writes that the other site lacks")
         b.demote(force=True)
-        assert read_diverged(b) == {"data": FIRST["data"]}
+        # The lost volume was half written too, so it keeps a snapshot, of which nothing can be read here.
+        diverged = {each.key: f"{each.path}@{each.name}" for each in b.status().diverged}
+        assert diverged.keys() == FIRST.keys() and b.do(b.admin.read(diverged["data"])) == FIRST["data"]
         b.wait_for_point(**SECOND)
 
 
@@ -707,3 +709,37 @@ def test_standby_that_lost_the_first_point_after_a_move_catches_up() -> None:
         a.sleep(170)
         assert a.status().phase != pb.PHASE_FAILING
         assert a.read_point() == SECOND
+
+
+@pytest.mark.usefixtures("small_objects")
+def test_half_applied_volume_that_loses_a_disk_keeps_the_rest_of_its_last_point() -> None:
+    with sites() as (a, b):
+        machines = [StorageMachine(b.world, number, "x", pool="split") for number in (2, 3)]
+        b.world.chunkservers += machines
+        for machine in machines:
+            machine.process.start()
+        b.until(lambda: len(b.admin.tables.chunkservers) == 3)
+        pool = mds_pb2.CreatePoolRequest(name="split", copysets=2, replicas=1)
+        b.do(retry_until_ready(lambda: b.admin.mds.topology.CreatePool(pool, timeout=10)))
+        a.do(a.admin.create("/data", "aaaa"))
+        b.apply(pb.ROLE_STANDBY, standby=pb.StandbySpec(pool="split"))
+        a.apply(pb.ROLE_PRIMARY, "data", interval_seconds=2)
+        b.wait_for_point(data="aaaa")
+        apply_half(a, b, {"data": "bbbb"})
+        a.stop()
+        b.store.away = True
+        (copy,) = b.status().volumes
+        segment = b.admin.tables.segments_of(copy.volume_id)[0]
+        (disk,) = b.admin.tables.copysets[segment.pool, segment.copyset_ids()[1]].members
+        lose_local_disk(b, next(each for each in machines if each.host.member_id == disk))
+        b.until(lambda: b.status().retained)
+        kept = b.snapshots()
+        assert kept, "the volume is a mix of two points, and its snapshots are gone"
+        b.until(lambda: kept == [f"{each.path}@{each.name}" for each in b.status().diverged])
+
+        b.store.away = False
+        b.delete()
+        b.call(b.admin.mds.topology.AcceptLoss, VolumeRef(path=copy.path))
+        assert b.do(b.admin.read(copy.path)).startswith("bb.")
+        b.do(b.admin.rollback(kept[0]))
+        assert b.do(b.admin.read(copy.path)).startswith("aa.")

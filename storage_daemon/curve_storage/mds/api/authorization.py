@@ -69,7 +69,7 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("snapshots.v1.Snapshots", _VIEWERS, "List"),
     **_rules("snapshots.v1.Snapshots", _NODES, "PollFlushes FinishFlush"),
     **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "Create CreateTogether Get Delete Open Clone Flatten Rollback"),
-    **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "CheckReady"),
+    **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "CheckReady Ungroup"),
     **_rules("metadata.v1.Metadata", _ADMIN_ONLY, "Backup Stage Restore GetState Accept AdoptFilesystem"),
 }
 """The roles that may call each gRPC method, in addition to administrators."""

@@ -177,6 +177,11 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         await term.run(term.snapshots.delete(found, by_replication=request.by_replication))
         return mds_pb2.Empty()
 
+    async def Ungroup(self, request: pb.UngroupRequest, context: Context[Any, Any]) -> mds_pb2.Empty:
+        term = await self._term_for_client(context)
+        await term.run(term.snapshots.ungroup(_find(term, request.snapshot), dict(request.labels)))
+        return mds_pb2.Empty()
+
     async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:
         term = await self._term_for_client(context)
         snapshot = _find(term, request.snapshot)

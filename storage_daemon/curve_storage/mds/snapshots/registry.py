@@ -326,6 +326,14 @@ class Snapshots:
         with suppress(CurveError):
             await gather_all([self._cuts.synchronize(volume, _DELETE_TIMEOUT_SECONDS) for volume in volumes])
 
+    async def ungroup(self, snapshot: SnapshotRecord, labels: dict[str, str]) -> None:
+        """Take a snapshot out of its group, and replace its labels."""
+        async with self._context.locks.hold(snapshot.volume):
+            # The snapshot may have been deleted since the caller read it without the lock.
+            snapshot = self.find(path="", entry_id=snapshot.volume, sn=snapshot.sn)
+            await self._context.state.commit(replace(snapshot, group="", group_cuts=(), labels=labels))
+        await self._facts.try_to_record(snapshot.volume)
+
     async def release_hidden(self, volume: int) -> None:
         """Clean up a volume's hidden snapshots, as far as the volumes that depend on them allow.
 

@@ -126,12 +126,13 @@ async def retire_damaged(local: LocalVolumes) -> None:
     """Retire the standby volumes that have lost data with their disks, so that the primary sends them again.
 
     Their snapshots go first, which makes the points incomplete, so that no promotion relies on those. The volumes are
-    retained as they are, because the other site may be gone too.
+    retained as they are, because the other site may be gone too. A volume with lost data cannot be rolled back, so a
+    half-written one keeps its newest snapshot.
     """
     for member in local.record.members:
         volume = local.volumes.get(member.volume_id)
         if volume is not None and volume.has_lost_data and local.is_held(member):
-            await local.delete_snapshots_of(member)
+            await local.remove_from_points(member)
             await local.save(local.record.with_members(replace(member, has_left=True, is_retained=True)))
             await record_labels.synchronize(local)
             await holding.release(local, [member])

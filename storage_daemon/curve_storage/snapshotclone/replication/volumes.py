@@ -43,7 +43,7 @@ from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
 SITE_LABEL = "snapshotclone.replication-site"
 """The label of the snapshots that a replication deletes itself. Its value is the ID of the site."""
 DIVERGED_LABEL = "snapshotclone.diverged"
-"""The label of *diverged* snapshots, which keep the writes that a forced change of role has given up."""
+"""The label of *diverged* snapshots, which keep what a forced change of role or a damaged standby volume gives up."""
 
 
 class PointLabel(msgspec.Struct, frozen=True):
@@ -290,13 +290,21 @@ class LocalVolumes:
         """Delete the snapshots that belong to no point, such as those of an interrupted revert."""
         await self.delete_points(())
 
-    async def delete_snapshots_of(self, member: Member) -> None:
-        """Delete one volume's snapshots from all recovery points."""
-        for each in self._snapshots:
-            if each.volume_id == member.volume_id:
-                await self.context.table.confirm_leadership()
-                reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=each.volume_id), sn=each.sn)
-                with suppress(NotFound):
+    async def remove_from_points(self, member: Member) -> None:
+        """Delete one volume's snapshots from all points. The newest becomes diverged if the volume differs from it."""
+        own = sorted((each for each in self._snapshots if each.volume_id == member.volume_id), key=lambda each: each.sn)
+        newest = next((each for each in reversed(own) if POINT_LABEL in each.labels), None)
+        content = self.content(member)
+        marked_group = self.snapshot_name(content.point) if isinstance(content, AtPoint) else None
+        # The oldest go first, so that another attempt finds the same newest one.
+        for each in own:
+            await self.context.table.confirm_leadership()
+            reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=each.volume_id), sn=each.sn)
+            with suppress(NotFound):
+                if each is newest and each.group != marked_group:
+                    labels = {DIVERGED_LABEL: self.name}
+                    await self._mds.snapshots.Ungroup(snapshots_pb2.UngroupRequest(snapshot=reference, labels=labels))
+                else:
                     await self._mds.snapshots.Delete(
                         snapshots_pb2.DeleteRequest(snapshot=reference, by_replication=True)
                     )
