@@ -13,6 +13,7 @@ from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.connect import volume_ref
 from curve_storage.errors import Aborted
 from curve_storage.fs.admin import lifecycle, partitions, quotas
+from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.snapshots import restore
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.proto import backups_pb2, mds_pb2
@@ -358,6 +359,8 @@ def test_backup_of_a_shared_pvc_fails_if_only_the_root_has_its_snapshot(monkeypa
 
 
 def test_restore_of_a_shared_pvc_starts_again_after_a_rescue_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The MDS is slow to renew the restore's token, with which the restore would learn of the rescue."""
+
     async def scenario(site: Any) -> None:
         async def missed() -> None:
             tasks.append(await service.manager.restore(backup, TargetVolume(path=f"{FILESYSTEM}/restored")))
@@ -376,13 +379,15 @@ def test_restore_of_a_shared_pvc_starts_again_after_a_rescue_of_the_store(monkey
         gate = SimpleNamespace(reached=asyncio.Event(), opened=asyncio.Event())
         add_pages = restore._add_pages
         monkeypatch.setattr(restore, "_add_pages", add_pages_and_wait)
+        renewal = Gate(monkeypatch, AccessGrant, "renew_or_reopen")
         tasks: list[Task] = []
         await site.rescue_after(missed)
         (uploaded,) = objects.keys() - before
         del objects[uploaded]
         await site.call(site.mds.topology.AcceptRescue, mds_pb2.Empty())
-        await asyncio.sleep(15)
         gate.opened.set()
+        await asyncio.sleep(2)
+        renewal.opened.set()
         await service.finish(tasks[0].id)
         assert await FilesAdministrator.read_files(site, "restored") == site.files
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -47,13 +47,13 @@ class MaintenanceSession:
 
     Attributes:
         filesystem: Its description when the session began.
-        get_history: Returns its `history` as of the last renewal of the session's token.
+        fetch_history: Asks the MDS for its current `history`. Raises CurveError.
     """
 
     filesystem: pb.Filesystem
     metadata: RemoteMetadataClient
     stores: StoreSet
-    get_history: Callable[[], int]
+    fetch_history: Callable[[], Awaitable[int]]
 
     async def renew(self, partition_ino: int, oldest_object: int = 0) -> None:
         """Keep the maintenance session alive in a partition, and adopt the list of object stores in the reply.
@@ -84,9 +84,11 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
     """Start a maintenance session, keep it alive and end it on exit. Raises NotFound or another CurveError."""
     session_id = secrets.randbits(MAX_INT64.bit_length()) or 1
     async with lifecycle.admin_access(cluster, name, session=session_id, with_key=True) as (grant, metadata):
-        session = MaintenanceSession(
-            grant.filesystem, metadata, grant.stores(cluster), lambda: grant.filesystem.history
-        )
+
+        async def fetch_history() -> int:
+            return int((await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).history)
+
+        session = MaintenanceSession(grant.filesystem, metadata, grant.stores(cluster), fetch_history)
         tasks = TaskSet()
         try:
             tasks.spawn(grant.run_renewals())

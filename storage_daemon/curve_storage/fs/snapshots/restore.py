@@ -248,7 +248,7 @@ async def _build(
     try:
         await _add_pages(session, job, directory_ino, pages, read)
         # A rescue of an object store ends no session. It may be accepted before this directory can be checked.
-        if read is not None and session.get_history() != session.filesystem.history:
+        if read is not None and await session.fetch_history() != session.filesystem.history:
             raise Aborted(
                 f"cannot create {job.target.name!r}: a rescue may have lost data that was already copied",
                 where=session.filesystem.name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -30,7 +31,8 @@ class Maintenance:
     def __init__(self, world: Any, session_id: int) -> None:
         self.world = world
         self.metadata = world.mount(session_id).files.metadata
-        self.session = MaintenanceSession(FILESYSTEM, self.metadata, world.stores(), lambda: FILESYSTEM.history)
+        fetch_history = AsyncMock(return_value=FILESYSTEM.history)
+        self.session = MaintenanceSession(FILESYSTEM, self.metadata, world.stores(), fetch_history)
         self.compactor = Compactor(self.session, TokenBucket(0, 0.0))
 
     def another(self) -> Maintenance:
