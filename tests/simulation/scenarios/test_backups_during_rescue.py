@@ -18,7 +18,7 @@ from curve_storage.fs.snapshots import restore
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
-from curve_storage.snapshotclone.steps import directory_steps, instant_restore, task_run
+from curve_storage.snapshotclone.steps import directory_steps, instant_restore, task_run, volume_steps
 from curve_storage.snapshotclone.steps.directory_steps import FileReader
 from curve_storage.units import GiB
 from tests.simulation.cluster.snapshotclone import BackupService
@@ -403,5 +403,37 @@ def test_key_rotation_that_the_survivor_has_missed_outlasts_a_restore_of_the_met
         await site.accept("/v")
         await site.restore_metadata(metadata)
         await site.expect({"/v": "abcd", "/twin": "abcd"})
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("kind", ["restore", "copy"])
+def test_staged_volume_is_not_published_after_its_rescue(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service is down until the rescue has been accepted. The staged volume has no labels that name its PVC."""
+
+    async def scenario(site: Rescuer) -> None:
+        async def start() -> str:
+            target = TargetVolume(path="/new")
+            if kind == "restore":
+                return (await service.manager.restore(backup, target)).id
+            return (await service.manager.copy(volume_ref("/v"), 0, target)).id
+
+        async def missed() -> None:
+            tasks.append(await start())
+            await gate.reached.wait()
+
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        backup = await service.back_up("/v")
+        gate = Gate(monkeypatch, volume_steps, "_fence_and_release")
+        tasks: list[str] = []
+        await site.rescue_after(missed)
+        await site.accept("/v")
+        gate.opened.set()
+        if not (error := (await service.finish(tasks[0], check=False)).error):
+            await site.expect({"/new": "abcd"})
+        assert "rescue" in str(error)
+        await service.finish(await start())
+        await site.expect({"/new": "abcd"})
 
     run(scenario)

@@ -96,7 +96,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
             temporary path and then renamed, and a later restore can undo the rename of a volume that is already in
             use. If this time changes, the task therefore neither overwrites nor deletes its volume.
         rescued_epoch: That of the snapshot that the request has named, as the task began. A user may choose a snapshot
-            from before a rescue, but no other rescue may affect what the task reads.
+            from before a rescue, but no other rescue may affect what the task reads. In a restore, it is that of the
+            target volume when the last check of all its blocks began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
         problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
     """

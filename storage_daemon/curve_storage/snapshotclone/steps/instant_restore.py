@@ -141,7 +141,6 @@ async def fill(run: TaskRun) -> None:
     copying: asyncio.Task[None] | None = None
     last_report: pb.RestoreReport | None = None
     repeat_at = 0.0
-    rescued_epoch = 0
     try:
         while True:
             is_copied = False
@@ -149,7 +148,7 @@ async def fill(run: TaskRun) -> None:
                 copying.result()  # This raises the error of a copy that has failed.
                 is_copied = True
             report = _describe_progress(run, restorer, is_copied=is_copied)
-            report.rescued_epoch = rescued_epoch
+            report.rescued_epoch = run.task.rescued_epoch
             is_due = report != last_report or clock.monotonic() >= repeat_at
             if is_due and (reply := await _send(run, report)) is not None:
                 if reply.finished:
@@ -158,9 +157,10 @@ async def fill(run: TaskRun) -> None:
                 repeat_at = clock.monotonic() + _UNCHANGED_REPORT_SECONDS
                 # Only the MDS knows which segments must be filled, so the copy starts with its first reply.
                 if copying is None:
-                    rescued_epoch = reply.rescued_epoch
+                    if reply.rescued_epoch != run.task.rescued_epoch:
+                        await run.save(rescued_epoch=reply.rescued_epoch)
                     copying = tasks.spawn(background.copy_all(int.from_bytes(reply.segments, "little")))
-                elif reply.rescued_epoch != rescued_epoch:
+                elif reply.rescued_epoch != run.task.rescued_epoch:
                     raise Aborted("the restore checks all blocks again after a rescue", where=run.task.target.path)
             if copying is None or is_copied:
                 # Only the MDS is being waited for.

@@ -122,16 +122,18 @@ async def fill_from_snapshot(run: TaskRun) -> None:
             # A rescue fences the writer, so the step starts again. This check spares it the rest of the copy.
             await _check_target_not_rescued(run)
             await run.transfer(remaining, sum(sizes.values()), copy_chunk)
-    await _check_target_not_rescued(run)
 
 
 async def _check_target_not_rescued(run: TaskRun) -> None:
-    """Fail if the staged volume may have lost chunks before the cursor, which the copy would never write again."""
-    if (await run.context.get_volume(_staged(run.task))).rescued_epoch:
+    """Fail if the staged volume may have lost data that the task would never write again."""
+    task = run.task
+    # A restore checks all blocks again after a rescue, but a copy continues at its cursor.
+    checked_epoch = task.rescued_epoch if task.kind == "restore" else 0
+    if (await run.context.get_volume(_staged(task))).rescued_epoch != checked_epoch:
         raise FailedPrecondition(
-            "cannot finish the copy: the new volume may have lost writes in a rescue since the task began",
-            where=run.task.target.path,
-            todo="Start a new copy",
+            f"cannot finish the {task.kind}: the new volume may have lost writes in a rescue since the task began",
+            where=task.target.path,
+            todo=f"Start a new {task.kind}",
         )
 
 
@@ -204,6 +206,8 @@ async def publish(run: TaskRun) -> None:
     # trash is not skipped: its `original_path` matches, and the requests below fail the task with NotFound.
     if staged.path in (volume.path, volume.original_path):
         await _fence_and_release(run)
+        # The fence has waited for any rescue, whose report could not name the volume's PVC and may have been accepted.
+        await _check_target_not_rescued(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
         # A caller such as the CSI driver does not see the task's problems, so the volume itself must show the loss.
         labels = target.labels | ({LOST_LABEL: lost} if (lost := run.task.source.lost_ranges) else {})
