@@ -437,3 +437,22 @@ def test_staged_volume_is_not_published_after_its_rescue(kind: str, monkeypatch:
         await site.expect({"/new": "abcd"})
 
     run(scenario)
+
+
+def test_rollback_of_a_volume_that_is_being_restored_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(site: Rescuer) -> None:
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        backup = await service.back_up("/v")
+        gate = Gate(monkeypatch, RestoreWriter, "list_unrestored")
+        task = await service.manager.restore(backup, TargetVolume(path="/restored"), instant=True)
+        await gate.reached.wait()
+        await site.write("/restored", "w...")
+        await site.snapshot("/restored@good")
+        await site.write("/restored", "xy..")
+        await site.rescue_after(lambda: site.rollback("/restored@good"))
+        gate.opened.set()
+        await service.finish(task.id)
+        await site.expect({"/restored@good": "wbcd", "/restored": "wbcd"})
+
+    run(scenario)

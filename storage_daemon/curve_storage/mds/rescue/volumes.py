@@ -28,6 +28,7 @@ from curve_storage.mds.volumes import chunk_ids, sharing
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
+from curve_storage.mds.volumes.instant_restores import find_first_segments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.standby_content import AtPoint, Reverting
@@ -165,7 +166,9 @@ class VolumeRescue:
         if (clone := entry.pending_clone) is not None:
             segments = [each for each in segments if chunk_ids.serial_of(each.first_chunk) != clone.serial]
         if (restore := entry.pending_restore) is not None:
-            in_backup = [each for each in segments if restore.covers(each.index)]
+            # The segments that a rollback has added are clones, which the restore does not fill.
+            filled = find_first_segments(segments)
+            in_backup = [each for index, each in filled.items() if restore.covers(index)]
             await self._allocations.announce(entry.id, in_backup, timeout, unrestored=True)
         await self._allocations.announce(entry.id, segments, timeout)
 

@@ -15,6 +15,7 @@ the backup and reads again. This is unrelated to a restore of the metadata.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -43,6 +44,14 @@ class RestoreProgress:
     percent: int
     problem: str
     reported_at: float
+
+
+def find_first_segments(segments: Iterable[SegmentRecord]) -> dict[int, SegmentRecord]:
+    """Return the segments that a restore fills: at each index, the oldest of a volume's present and held ones."""
+    first: dict[int, SegmentRecord] = {}
+    for segment in segments:
+        first[segment.index] = min(first.get(segment.index, segment), segment, key=lambda each: each.first_chunk)
+    return first
 
 
 class InstantRestores:
@@ -113,7 +122,7 @@ class InstantRestores:
         present = await self.segment(volume, offset, timeout)
         check_repaired(self._tables, self.find(volume))
         replaced = (each for each in self._tables.held_segments(volume) if each.index == present.index)
-        return min([present, *replaced], key=lambda each: each.first_chunk)
+        return find_first_segments([present, *replaced])[present.index]
 
     def covers(self, volume: int, offset: int) -> bool:
         """Return whether the volume is being restored from a backup that has data in the segment at `offset`."""
