@@ -743,3 +743,20 @@ def test_half_applied_volume_that_loses_a_disk_keeps_the_rest_of_its_last_point(
         assert b.do(b.admin.read(copy.path)).startswith("bb.")
         b.do(b.admin.rollback(kept[0]))
         assert b.do(b.admin.read(copy.path)).startswith("aa.")
+
+
+@pytest.mark.usefixtures("small_objects")
+def test_point_of_which_a_snapshot_has_become_diverged_can_be_received_again() -> None:
+    with sites() as (a, b):
+        standby_machine = replicate_to_local_disk(a, b)
+        a.apply(interval_seconds=3600)
+        primary_machine = a.add_pool("other")
+        a.do(a.admin.create("/cache", "aaaa", pool="other"))
+        a.apply(0, *FIRST, "cache")
+        apply_half(a, b)
+        # The primary gives up the half-applied point, whose full copy it cannot read, and sends the one before.
+        a.world.kill(primary_machine.process, power=False)
+        lose_local_disk(b, standby_machine)
+        heal(b)
+        b.until(lambda: b.status().diverged)
+        b.until(lambda: b.read_point() == SECOND, 400, 2)

@@ -179,7 +179,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
 
     async def Ungroup(self, request: pb.UngroupRequest, context: Context[Any, Any]) -> mds_pb2.Empty:
         term = await self._term_for_client(context)
-        await term.run(term.snapshots.ungroup(_find(term, request.snapshot), dict(request.labels)))
+        await term.run(term.snapshots.ungroup(_find(term, request.snapshot), request.name, dict(request.labels)))
         return mds_pb2.Empty()
 
     async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:

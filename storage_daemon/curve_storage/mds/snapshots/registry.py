@@ -326,12 +326,19 @@ class Snapshots:
         with suppress(CurveError):
             await gather_all([self._cuts.synchronize(volume, _DELETE_TIMEOUT_SECONDS) for volume in volumes])
 
-    async def ungroup(self, snapshot: SnapshotRecord, labels: dict[str, str]) -> None:
-        """Take a snapshot out of its group, and replace its labels."""
+    async def ungroup(self, snapshot: SnapshotRecord, name: str, labels: dict[str, str]) -> None:
+        """Take a snapshot out of its group, and replace its name and labels."""
+        paths.check_snapshot_name(name)
         async with self._context.locks.hold(snapshot.volume):
             # The snapshot may have been deleted since the caller read it without the lock.
             snapshot = self.find(path="", entry_id=snapshot.volume, sn=snapshot.sn)
-            await self._context.state.commit(replace(snapshot, group="", group_cuts=(), labels=labels))
+            if any(each.sn != snapshot.sn for each in self.select([snapshot.volume], name=name)):
+                raise AlreadyExists(
+                    "cannot rename the snapshot: its volume has another one with this name",
+                    where=name,
+                    todo="Delete that snapshot",
+                )
+            await self._context.state.commit(replace(snapshot, name=name, group="", group_cuts=(), labels=labels))
         await self._facts.try_to_record(snapshot.volume)
 
     async def release_hidden(self, volume: int) -> None:

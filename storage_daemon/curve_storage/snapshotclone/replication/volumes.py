@@ -302,8 +302,11 @@ class LocalVolumes:
             reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=each.volume_id), sn=each.sn)
             with suppress(NotFound):
                 if each is newest and each.group != marked_group:
-                    labels = {DIVERGED_LABEL: self.name}
-                    await self._mds.snapshots.Ungroup(snapshots_pb2.UngroupRequest(snapshot=reference, labels=labels))
+                    # The point may be received again, and then needs its name.
+                    name = f"diverged-{each.name.removeprefix('replication-')}"
+                    await self._mds.snapshots.Ungroup(
+                        snapshots_pb2.UngroupRequest(snapshot=reference, name=name, labels={DIVERGED_LABEL: self.name})
+                    )
                 else:
                     await self._mds.snapshots.Delete(
                         snapshots_pb2.DeleteRequest(snapshot=reference, by_replication=True)
