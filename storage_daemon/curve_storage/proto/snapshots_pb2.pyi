@@ -86,6 +86,7 @@ class Snapshot(_message.Message):
     PROPERTIES_FIELD_NUMBER: _builtins.int
     PREDATES_RESCUE_FIELD_NUMBER: _builtins.int
     RESCUED_EPOCH_FIELD_NUMBER: _builtins.int
+    PREDATES_ACCEPTANCE_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     sn: _builtins.int
     """Never 0. A later snapshot of the same volume has a higher number."""
@@ -112,6 +113,8 @@ class Snapshot(_message.Message):
     """A rescue may have taken writes from it, so a copy that was made earlier can differ from it in any block."""
     rescued_epoch: _builtins.int
     """That of its volume; see curve.mds.v1.Volume."""
+    predates_acceptance: _builtins.bool
+    """A rescue of its volume has been accepted since it was taken."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -144,10 +147,11 @@ class Snapshot(_message.Message):
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         predates_rescue: _builtins.bool = ...,
         rescued_epoch: _builtins.int = ...,
+        predates_acceptance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "predates_rescue", b"predates_rescue", "properties", b"properties", "rescued_epoch", b"rescued_epoch", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "predates_acceptance", b"predates_acceptance", "predates_rescue", b"predates_rescue", "properties", b"properties", "rescued_epoch", b"rescued_epoch", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

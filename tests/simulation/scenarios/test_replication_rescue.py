@@ -26,6 +26,7 @@ from tests.simulation.scenarios.test_replication import (
     replicating,
     write_at_once,
 )
+from tests.simulation.scenarios.test_replication_absence import take_unsent_point
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -53,6 +54,13 @@ def rescue(site: Site) -> None:
 
 def accept(site: Site) -> None:
     site.call(site.admin.mds.topology.AcceptRescue, mds_pb2.Empty())
+
+
+def replace_volumes(site: Site, contents: dict[str, str]) -> None:
+    """Replicate new volumes under the same keys, as after a restore of the PVCs from a backup."""
+    for key, content in contents.items():
+        site.do(site.admin.create(f"/new-{key}", content))
+    site.apply(volumes=[pb.VolumeSpec(key=key, volume=mds_pb2.VolumeRef(path=f"/new-{key}")) for key in contents])
 
 
 def get_local(site: Site) -> LocalVolumes:
@@ -171,10 +179,7 @@ def test_rescued_volume_that_is_replaced_does_not_overwrite_its_intact_copy(is_d
         copies = {key: b.path(key) for key in SECOND}
         rescue(a)
         a.until(lambda: "curve rescue --accept" in a.status().message)
-        # This is what a restore of the PVCs from a backup does.
-        for key, content in THIRD.items():
-            a.do(a.admin.create(f"/new-{key}", content))
-        a.apply(volumes=[pb.VolumeSpec(key=key, volume=mds_pb2.VolumeRef(path=f"/new-{key}")) for key in THIRD])
+        replace_volumes(a, THIRD)
         for key in FIRST if is_deleted else ():
             a.do(a.admin.delete(f"/{key}", keep_snapshots=True))
         b.wait_for_point(**THIRD)
@@ -275,3 +280,23 @@ def test_first_point_after_the_acceptance_has_the_repairs() -> None:
         accept(a)
         a.start()
         expect_next_point(b, THIRD)
+
+
+def test_point_from_before_a_rescue_is_not_sent_after_an_outage_of_the_store() -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(a)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        copies = {key: b.path(key) for key in SECOND}
+        take_unsent_point(a, data="x...")
+        a.stop()
+        a.store.full, a.store.away = False, True
+        rescue(a)
+        a.start()
+        # A rescued pool has no capacity until its new disks have joined.
+        a.sleep(15)
+        replace_volumes(a, THIRD)
+        accept(a)
+        a.store.away = False
+        b.wait_for_point(**THIRD)
+        assert {key: b.do(b.admin.read(path)) for key, path in copies.items()} == SECOND

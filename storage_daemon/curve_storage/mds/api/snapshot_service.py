@@ -76,6 +76,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
         labels=snapshot.labels,
         hidden=snapshot.hidden,
         predates_rescue=snapshot.sn < entry.rescued_sn,
+        predates_acceptance=snapshot.sn < entry.accepted_sn,
         rescued_epoch=entry.rescued_epoch,
         dependants=[tables.path(each) for each in tables.dependants_of(snapshot)],
         volume_deleted=entry.parent == TRASH_ID,

@@ -183,6 +183,6 @@ class VolumeRescue:
                     # The retention time in the trash begins again, because it may have ended during the wait.
                     if entry.is_deleted and entry.status != DELETING:
                         entry = replace(entry, deleted_ms=context.now_ms())
-                    await context.state.commit(replace(entry, rescued_ms=0))
+                    await context.state.commit(replace(entry, rescued_ms=0, accepted_sn=entry.sn))
                     paths.append(entry.original_path or context.tables.path(entry))
         return paths

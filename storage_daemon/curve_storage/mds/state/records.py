@@ -205,6 +205,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         rescued_sn: Its `sn` at the last rescue, at least 1. Older snapshots may have lost writes since they were read.
         rescued_ms: When that was, or 0 once an administrator has accepted that it may have lost writes.
         rescued_epoch: An epoch that was issued at the last rescue, which tells one rescue from the next.
+        accepted_sn: Its `sn` when a rescue was last accepted. Older snapshots may lack the administrator's repairs.
     """
 
     id: int
@@ -252,6 +253,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     rescued_sn: int = 0
     rescued_ms: int = 0
     rescued_epoch: int = 0
+    accepted_sn: int = 0
 
     @property
     def is_deleted(self) -> bool:

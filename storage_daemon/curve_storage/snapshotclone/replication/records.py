@@ -103,7 +103,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         last_number: The highest number that this site has given to a point.
         sent_points: The last points that this site has offered to the other one, or from which it was promoted.
-        withheld_point: The last point that was not sent because the rescue of one of its volumes was not accepted.
         new_path: The path of the next standby volume, from the first attempt to create it until it is a member.
         received_lost: What each standby volume lacks of the point that it is receiving or has received last, by UID.
     """
@@ -114,7 +113,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     last_number: int = 0
     last_point: LastPoint | None = None
     sent_points: tuple[PointId, ...] = ()
-    withheld_point: PointId | None = None
     new_path: str = ""
     received_lost: dict[str, LostText] = {}
 

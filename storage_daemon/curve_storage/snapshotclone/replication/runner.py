@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import repeat
-from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, Internal, NoBackupStore
+from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NoBackupStore
 from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication import (
     actions,
@@ -121,6 +121,11 @@ class Runner:
         return self.peer is not None and self.peer.needs_full_copy
 
     @property
+    def _peer_has_data(self) -> bool:
+        """Whether the peer has something to lose. If not, a rescue does not hold up its first copy."""
+        return self.peer is not None and bool(self.peer.points or self.peer.incomplete)
+
+    @property
     def _seconds_until_due(self) -> float:
         return self._schedule.seconds_until_due(self.local.record.settings.interval_seconds)
 
@@ -173,7 +178,7 @@ class Runner:
             is_deleting=record.settings.is_deleting,
             busy_points=site_facts.find_busy_points(local),
             unsendable_points=self.absences.find_unsendable(self._base, is_full_copy=self._peer_needs_full_copy)
-            | site_facts.find_outdated_points(local),
+            | (site_facts.find_outdated_points(local) if self._peer_has_data else frozenset()),
             has_unavailable_volume=not self.absences.refusals.keys().isdisjoint(record.active),
             # The replication *holds* a volume, as at a standby, so that no node can write to it.
             is_held=any(map(local.is_held, record.members)),
@@ -383,7 +388,7 @@ class Runner:
                 self._schedule.note_taken(began)
             case actions.Send():
                 sent = local.points[action.point]
-                await self._withhold_if_rescued(sent)
+                self._check_rescue_accepted(sent)
                 self.exchange.check_read()
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
@@ -394,7 +399,7 @@ class Runner:
                 offer = await sender.send(action, was_repaired=was_repaired)
                 # An upload waits during an outage, so it may have read its remainder from the survivor of a rescue.
                 await local.observe()
-                await self._withhold_if_rescued(sent)
+                self._check_rescue_accepted(sent)
                 self.exchange.uploaded = offer
             case actions.Publish(state):
                 await self.exchange.publish(state)
@@ -429,18 +434,9 @@ class Runner:
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
 
-    async def _withhold_if_rescued(self, point: Point) -> None:
-        """Refuse to send a point that may have lost writes in a rescue, because the other site may still have those."""
-        rescued = site_facts.find_rescued_paths(self.local, point)
-        # A standby that has nothing to lose gets its first copy nevertheless.
-        if rescued and self.peer and (self.peer.points or self.peer.incomplete):
-            await self.local.save(replace(self.local.record, withheld_point=point.label.id))
-            raise FailedPrecondition(
-                "cannot send a recovery point: the volume was rescued, and the other site may have writes that it "
-                "lacks",
-                where=rescued[0],
-                todo="Fail over to the other site, or check the volume and run: curve rescue --accept",
-            )
+    def _check_rescue_accepted(self, point: Point) -> None:
+        if self._peer_has_data:
+            site_facts.check_rescue_accepted(self.local, point)
 
     def _confirm_if_idle(self, reading: Reading) -> bool:
         """Confirm the newest point if both sites have it and a new one would equal it. Return whether that is so."""

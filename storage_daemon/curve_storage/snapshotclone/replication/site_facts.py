@@ -10,6 +10,7 @@ is incomplete. `local.all_points` has both.
 
 from __future__ import annotations
 
+from curve_storage.errors import FailedPrecondition
 from curve_storage.model.standby_content import AtPoint, PointId
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point
 
@@ -65,21 +66,32 @@ def needs_full_copy(local: LocalVolumes, base: Point | None) -> bool:
 
 
 def find_outdated_points(local: LocalVolumes) -> frozenset[PointId]:
-    """Return a primary's point that has waited for a rescue, once its volumes are accepted, replaced or removed.
+    """Return a primary's points from before its rescued volumes were accepted, replaced or removed.
 
-    That point is never sent. It lacks the administrator's repairs, and would overwrite the standby's intact copy of a
+    Such a point is not sent. It lacks the administrator's repairs, and would overwrite the standby's intact copy of a
     volume that has left.
     """
     record = local.record
     is_waiting = any(each.volume_id in local.rescued for each in record.active.values())
     if record.settings.role != "primary" or is_waiting:
         return frozenset()
-    return frozenset(each for each in local.points if each == record.withheld_point)
+    return frozenset(
+        key
+        for key, point in local.points.items()
+        for each in point.snapshots.values()
+        # The standby has a carried snapshot already, and the next point may carry it too.
+        if each.volume_id in local.rescued or (each.predates_acceptance and each.volume_id not in point.label.carried)
+    )
 
 
-def find_rescued_paths(local: LocalVolumes, point: Point) -> list[str]:
-    """Return the paths of the volumes of a point whose rescue has not been accepted."""
-    return [each.volume_path for each in point.snapshots.values() if each.volume_id in local.rescued]
+def check_rescue_accepted(local: LocalVolumes, point: Point) -> None:
+    """Refuse to send a point that may have lost writes in a rescue, because the other site may still have those."""
+    if rescued := [each.volume_path for each in point.snapshots.values() if each.volume_id in local.rescued]:
+        raise FailedPrecondition(
+            "cannot send a recovery point: the volume was rescued, and the other site may have writes that it lacks",
+            where=rescued[0],
+            todo="Fail over to the other site, or check the volume and run: curve rescue --accept",
+        )
 
 
 def has_lost_volume(local: LocalVolumes) -> bool:
