@@ -300,3 +300,19 @@ def test_point_from_before_a_rescue_is_not_sent_after_an_outage_of_the_store() -
         a.store.away = False
         b.wait_for_point(**THIRD)
         assert {key: b.do(b.admin.read(path)) for key, path in copies.items()} == SECOND
+
+
+def test_upload_from_before_a_rescue_stays_on_offer_after_a_restart() -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        b.stop()
+        stop_survivor(a)
+        write_at_once(a, SECOND)
+        a.until(a.data_objects)
+        a.sleep(3)
+        a.stop()
+        rescue(a)
+        a.start()
+        a.sleep(8)
+        b.start()
+        b.promote(force=True)
+        assert b.read() == SECOND

@@ -31,7 +31,7 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import AlreadyExists, Corruption, NotFound, Unavailable
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone.replication import format, metrics
-from curve_storage.snapshotclone.replication.format import Changes, State
+from curve_storage.snapshotclone.replication.format import Changes, Offer, State
 from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
 from curve_storage.snapshotclone.steps.slots import TransferSlots, TransferState
 from curve_storage.snapshotclone.store.repository import UNREADABLE, list_directory, within
@@ -201,6 +201,13 @@ class Bucket:
                 f"delete {self._states}/CLUSTER and {self._data('CLUSTER')}/ in the store",
             )
         return None
+
+    async def read_own_offer(self) -> Offer | None:
+        """Return the offer in this site's own state, or None if it has none or that state is missing or damaged."""
+        try:
+            return (await self._read_state(self._own)).offer
+        except (NotFound, *UNREADABLE):
+            return None
 
     async def _read_state(self, cluster_id: str) -> State:
         path = f"{self._states}/{cluster_id}"

@@ -47,6 +47,7 @@ class Exchange:
         self.read_error: CurveError | None = None
         self.uploaded: Offer | None = None
         self.damage: Damage | None = None
+        self._has_recalled_upload = False
         self._published: State | None = None
         # What `_list_keys` returned when the state was last written.
         self._published_keys = self._list_keys()
@@ -59,10 +60,20 @@ class Exchange:
     async def try_read_peer(self) -> None:
         """Update `peer`. An error is kept for `check_read`, so that actions that need no store can still run."""
         try:
+            await self._recall_upload()
             await self.read_peer()
             self.read_error = None
         except CurveError as error:
             self.read_error = error
+
+    async def _recall_upload(self) -> None:
+        """Take over the offer that the previous instance of this service has published, once.
+
+        Making the offer again needs the snapshots, which may be unavailable or may have lost writes in a rescue.
+        """
+        if not self._has_recalled_upload:
+            self.uploaded = await self._bucket.read_own_offer()
+            self._has_recalled_upload = True
 
     async def read_peer(self) -> None:
         """Update `peer`, or raise Corruption for a while if its newest point has become older.
