@@ -1,7 +1,7 @@
 # Builds the single image that runs every Curve component: `docker build .`
 # The build secrets are optional. They supply apt sources, pip configuration and CA certificates on machines that cannot
 # reach the public repositories. They are mounted only while a step runs and never become part of a layer.
-ARG BASE=python:3.13-slim-trixie
+ARG BASE=python:3.14-slim-trixie
 
 FROM ${BASE} AS runtime
 ENV PATH=/opt/curve/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \

@@ -110,12 +110,12 @@ kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and
 
 arm64-wheels: setup ## Check that every locked runtime package has a wheel for arm64
 	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/arm64 \
-		--only-binary :all: --python-version 3.13 $(foreach glibc,17 24 26 27 28 31 34 36 39 41,--platform manylinux_2_$(glibc)_aarch64) \
+		--only-binary :all: --python-version 3.14 $(foreach glibc,17 24 26 27 28 31 34 36 39 41,--platform manylinux_2_$(glibc)_aarch64) \
 		--platform manylinux2014_aarch64 -r requirements.runtime.lock
 
 macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple silicon) without a compiler
 	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-build-isolation --target build/macos \
-		--only-binary :all: --python-version 3.14 --platform macosx_14_0_arm64 \
+		--only-binary :all: --python-version 3.15 --platform macosx_14_0_arm64 \
 		--constraint <(grep -oE '^[a-z][^ ]*' requirements.runtime.lock) .
 
 ##@ Generated files
@@ -129,12 +129,12 @@ crds: setup ## Regenerate the CRDs and the chart schema from the operator's mode
 grafana: setup ## Regenerate the Grafana dashboards
 	python scripts/grafana.py
 
-lock: setup ## Regenerate the lock files from pyproject.toml
-	uv pip compile -q --all-extras --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.11 \
+lock: setup ## Regenerate the lock files from pyproject.toml; ARGS=--upgrade takes the latest releases
+	uv pip compile -q $(ARGS) --all-extras --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.14 \
 		--custom-compile-command "make lock" -o requirements.lock
-	uv pip compile -q --extra server --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock \
-		--python-version 3.11 --custom-compile-command "make lock" -o requirements.runtime.lock
-	uv pip compile -q --no-emit-index-url --generate-hashes --group patroni --python-version 3.11 \
+	uv pip compile -q $(ARGS) --extra server --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock \
+		--python-version 3.14 --custom-compile-command "make lock" -o requirements.runtime.lock
+	uv pip compile -q $(ARGS) --no-emit-index-url --generate-hashes --group patroni --python-version 3.14 \
 		--custom-compile-command "make lock" -o requirements.patroni.lock
 
 samples: etcd ## Add the missing samples of this version's disk, wire and backup formats to tests/formats/samples

@@ -34,7 +34,7 @@ spec:
               matchLabels: {app: disk}
       containers:
       - name: main
-        image: docker.io/library/python:3.13-slim
+        image: docker.io/library/python:3.15-slim
         command: [sleep, infinity]
         volumeDevices:
         - {name: disk, devicePath: /dev/shared}

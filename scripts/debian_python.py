@@ -1,4 +1,4 @@
-"""Unpack Debian 13's Python into a directory, so that an older Debian can run the Python of Curve's image.
+"""Unpack Debian 14's Python into a directory, so that an older Debian can run the Python of Curve's image.
 
 That Python needs a newer C library, so it is unpacked with all its libraries and patched to load them. This needs no
 root and installs nothing. Portable builds of Python are no substitute: they lack the flags of `os.pwritev` and
@@ -16,8 +16,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-SUITE = "trixie"
-PYTHON = "python3.13"
+SUITE = "forky"
+PYTHON = "python3.14"
 # Some wheels need the C++ library that belongs to this C library.
 PACKAGES = (f"{PYTHON}-venv", f"lib{PYTHON}-dev", "libstdc++6", "patchelf")
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
@@ -52,25 +52,31 @@ def ensure(cache: Path, host: str) -> Path:
     target = cache / f"python-{SUITE}"
     program = target / "usr/bin" / PYTHON
     if not program.exists():
-        _unpack(target, host)
+        _install(target, host)
     _run(program, "-I", "-c", "import ssl")
     return program
 
 
-def _unpack(target: Path, host: str) -> None:
+def _install(target: Path, host: str) -> None:
     print(f"setup: unpacking Debian's {PYTHON} into {target}", flush=True)
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="python-work-", dir=target.parent) as name:
-        root = Path(name) / "root"
-        for package in download(Path(name), host, PACKAGES):
-            _run("dpkg-deb", "--extract", package, root)
-        _relocate(root, target)
+        root = unpack(Path(name), target, host)
         try:
             root.rename(target)
         except OSError as error:
             # Another checkout may have finished first.
             if not (target / "usr/bin" / PYTHON).exists():
                 raise UnpackError(f"cannot replace {target}: {error.strerror}") from error
+
+
+def unpack(directory: Path, target: Path, host: str) -> Path:
+    """Unpack Python below the empty `directory`, and return a tree that works at `target`. Raises UnpackError."""
+    root = directory / "root"
+    for package in download(directory, host, PACKAGES):
+        _run("dpkg-deb", "--extract", package, root)
+    _relocate(root, target)
+    return root
 
 
 def download(directory: Path, host: str, packages: Sequence[str], architecture: str = "") -> list[Path]:

@@ -23,16 +23,17 @@ from typing import NamedTuple
 
 from scripts import debian_python
 
-OLDEST, NEWEST = (3, 11), (3, 13)
-"""The supported versions of Python. Curve's image has the newest."""
+VERSION = (3, 14)
+"""The Python of Curve's image and of `.python-version`. rocksdict has no wheels for 3.15 yet."""
 # The distribution's Python comes first, because other builds may be less optimized.
-CANDIDATES = ("/usr/bin/python3", "python3", "python3.13", "python3.12", "python3.11")
+CANDIDATES = ("/usr/bin/python3", "python3", "python3.14")
 LOCK_FILE = "requirements.lock"
 
 _PROBE = """
 import importlib.util, json, os, sys, sysconfig
 headers = os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h"))
-print(json.dumps([sys.version_info[:2], bool(importlib.util.find_spec("ensurepip")), headers]))
+ensurepip = bool(importlib.util.find_spec("ensurepip"))
+print(json.dumps([sys.version_info[:2], ensurepip, headers, hasattr(os, "RWF_DSYNC")]))
 """
 _UV_VARIABLES = {
     "index-url": "UV_INDEX_URL",
@@ -53,12 +54,13 @@ class SetupError(Exception):
 
 
 class Interpreter(NamedTuple):
-    """An installed Python."""
+    """An installed Python. `has_io_flags` says whether `os.pwritev` takes flags, as it does in Curve's image."""
 
     path: str
     version: tuple[int, int]
     has_ensurepip: bool
     has_headers: bool
+    has_io_flags: bool
 
     @property
     def release(self) -> str:
@@ -72,22 +74,22 @@ def find_interpreters(names: Sequence[str], venv: Path) -> list[Interpreter]:
     for path in filter(None, (shutil.which(name, path=search) for name in names)):
         done = subprocess.run([path, "-I", "-c", _PROBE], capture_output=True, text=True)
         if done.returncode == 0:
-            version, has_ensurepip, has_headers = json.loads(done.stdout)
-            found.append(Interpreter(path, (version[0], version[1]), has_ensurepip, has_headers))
+            version, has_ensurepip, has_headers, has_io_flags = json.loads(done.stdout)
+            found.append(Interpreter(path, (version[0], version[1]), has_ensurepip, has_headers, has_io_flags))
     return found
 
 
 def choose_interpreter(found: Sequence[Interpreter]) -> Interpreter:
-    """Return the newest supported Python, preferring one with the headers that `make compiled` needs.
+    """Return the Python that is most like that of the image, preferring one with the headers for `make compiled`.
 
-    If there is no other, a release that is newer than the supported ones is returned. Raises SetupError.
+    If there is no other, a newer release is returned. Raises SetupError.
     """
-    recent = [each for each in found if each.version >= OLDEST]
+    recent = [each for each in found if each.version >= VERSION]
     if not recent:
         others = ", ".join(f"{each.path} is {each.release}" for each in found) or "no Python was found"
         raise SetupError(
-            f"Curve needs Python 3.11, 3.12 or 3.13, but {others}. "
-            "Install one of them, and if it is not in PATH, run `make setup PYTHON=/path/to/python`."
+            f"Curve needs Python 3.14, but {others}. "
+            "Install it, and if it is not in PATH, run `make setup PYTHON=/path/to/python`."
         )
     usable = [each for each in recent if each.has_ensurepip]
     if not usable:
@@ -96,13 +98,13 @@ def choose_interpreter(found: Sequence[Interpreter]) -> Interpreter:
             f"On Debian and Ubuntu, run `sudo apt-get install python{recent[0].release}-venv` (or python3-venv), "
             "and try again."
         )
-    return min(usable, key=lambda each: (each.version > NEWEST, not each.has_headers, -each.version[1]))
+    return min(usable, key=lambda each: (each.version, not each.has_headers, not each.has_io_flags))
 
 
 def add_python_of_image(found: list[Interpreter], venv: Path, cache: Path) -> list[Interpreter]:
-    """Return `found`, plus Debian 13's Python if this is a Debian machine that has no Python of that version."""
+    """Return `found`, plus Debian 14's Python if this is a Debian machine that has no Python like it."""
     host = debian_python.host_suite()
-    if host is None or any(each.version == NEWEST for each in found):
+    if host is None or any(each.version == VERSION and each.has_io_flags for each in found):
         return found
     try:
         return [*found, *find_interpreters([str(debian_python.ensure(cache, host))], venv)]
@@ -112,11 +114,12 @@ def add_python_of_image(found: list[Interpreter], venv: Path, cache: Path) -> li
 
 
 def is_complete(venv: Path) -> bool:
-    """Return whether an earlier run finished, and the environment's Python and pip still work."""
+    """Return whether an earlier run finished, and the environment has a working pip and a recent Python."""
     python = venv / "bin" / "python"
     if not (venv / "ready").exists() or not python.exists():
         return False
-    return subprocess.run([python, "-I", "-c", "import pip"], capture_output=True).returncode == 0
+    check = f"import pip, sys; sys.exit(sys.version_info < {VERSION})"
+    return subprocess.run([python, "-I", "-c", check], capture_output=True).returncode == 0
 
 
 def locked_requirement(lock: str, name: str) -> str:
@@ -161,8 +164,8 @@ def create(venv: Path, python: str | None, cache: Path) -> None:
     """Create an empty environment with pip, replacing whatever is in `venv`. Raises SetupError."""
     found = find_interpreters([python] if python else CANDIDATES, venv)
     chosen = choose_interpreter(found if python else add_python_of_image(found, venv, cache))
-    if chosen.version > NEWEST:
-        print(f"setup: warning: Curve is not tested with Python {chosen.release}; use 3.11 to 3.13 if this fails")
+    if chosen.version > VERSION:
+        print(f"setup: warning: Curve is not tested with Python {chosen.release}; use 3.14 if this fails")
     action = "replacing the incomplete .venv" if venv.exists() else "creating .venv"
     print(f"setup: {action} with Python {chosen.release} ({chosen.path})", flush=True)
     _run("create the virtual environment", [chosen.path, "-m", "venv", "--clear", venv])

@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: 100
     # The tests need Debian, root, FUSE, loop devices, and a /tmp that is not on overlayfs.
     container:
-      image: python:3.13-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --env GIT_CONFIG_COUNT=1 --env GIT_CONFIG_KEY_0=safe.directory --env GIT_CONFIG_VALUE_0=*
       volumes: ["/dev:/dev", "/lib/modules:/lib/modules", "/tmp:/tmp"]
     steps:

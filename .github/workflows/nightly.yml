@@ -33,7 +33,7 @@ jobs:
     timeout-minutes: 120
     # The same container as in ci.yml.
     container:
-      image: python:3.13-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --env GIT_CONFIG_COUNT=1 --env GIT_CONFIG_KEY_0=safe.directory --env GIT_CONFIG_VALUE_0=*
       volumes: ["/dev:/dev", "/lib/modules:/lib/modules", "/tmp:/tmp"]
     steps:
@@ -63,7 +63,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     # The data has the paths of the checkout inside a container.
-    container: python:3.13-bookworm
+    container: python:3.14-bookworm
     steps:
     - uses: actions/checkout@v6
       with:

@@ -3,7 +3,7 @@
     python -m e2e.vm.arm64_system DIRECTORY
 
 This prints the path of a cached root file system, and copies the source code into DIRECTORY, which the guest lays over
-it. The root file system has the Debian release and the locked wheels of Curve's image, and a kernel for each page size.
+it. The root file system has the Python version and the locked wheels of Curve's image, and a kernel for each page size.
 No arm64 program runs here: the packages are only unpacked, and this machine compiles the bytecode.
 """
 
@@ -28,7 +28,7 @@ from testkit.testcluster.paths import REPOSITORY, cache_from_environment
 PACKAGES = (
     *("linux-image-arm64", "linux-image-arm64-16k", "kmod", "busybox-static"),
     *("base-files", "bash", "coreutils", "dash", "e2fsprogs", "mount", "util-linux"),
-    *("etcd-server", "libstdc++6", "python3"),
+    *("etcd-server", "libstdc++6", debian_python.PYTHON),
 )
 TEST_WHEELS = ("grpcio-tools", "iniconfig", "packaging", "pluggy", "pytest")
 """What the modules that read the format samples import, in addition to the product's dependencies."""
@@ -80,7 +80,7 @@ def copy_sources(overlay: Path, python: Path) -> None:
     (site / "curve.pth").write_text("".join(f"{REPOSITORY / name}\n" for name in PRODUCT))
     # The command starts with the path of the environment's Python, which this link provides.
     (copy / ".venv/bin").mkdir(parents=True)
-    (copy / ".venv/bin/python").symlink_to("/usr/bin/python3")
+    (copy / ".venv/bin/python").symlink_to(f"/usr/bin/{debian_python.PYTHON}")
     shutil.copy(REPOSITORY / ".venv/bin/curve", copy / ".venv/bin")
 
 

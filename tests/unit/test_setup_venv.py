@@ -15,29 +15,35 @@ from scripts.setup_venv import Interpreter, SetupError, choose_interpreter, uv_e
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def python(minor: int, *, ensurepip: bool = True, headers: bool = True) -> Interpreter:
-    return Interpreter(f"python3.{minor}", (3, minor), ensurepip, headers)
+def python(minor: int, *, ensurepip: bool = True, headers: bool = True, io_flags: bool = True) -> Interpreter:
+    return Interpreter(f"python3.{minor}", (3, minor), ensurepip, headers, io_flags)
 
 
 @pytest.mark.parametrize(
-    ("found", "expected"),
+    ("worse", "better"),
     [
-        ([python(12), python(11)], 12),
-        ([python(11), python(13)], 13),
-        ([python(10), python(13)], 13),
-        ([python(11, ensurepip=False), python(12)], 12),
-        ([python(11, headers=False), python(12)], 12),
-        ([python(14), python(11, headers=False)], 11),
-        ([python(14)], 14),
+        (python(13), python(14)),
+        (python(13), python(15)),
+        (python(15), python(14, headers=False)),
+        (python(14, ensurepip=False), python(15)),
+        (python(14, headers=False), python(14, io_flags=False)),
+        (python(14, io_flags=False), python(14)),
     ],
 )
-def test_best_python_is_chosen(found: list[Interpreter], expected: int) -> None:
-    assert choose_interpreter(found).version == (3, expected)
+def test_best_python_is_chosen(worse: Interpreter, better: Interpreter) -> None:
+    assert choose_interpreter([worse, better]) == choose_interpreter([better, worse]) == better
+
+
+def test_version_is_that_of_the_image_and_of_the_version_file() -> None:
+    release = ".".join(map(str, setup_venv.VERSION))
+    assert (ROOT / ".python-version").read_text() == f"{release}\n"
+    assert f"BASE=python:{release}-" in (ROOT / "Dockerfile").read_text()
+    assert debian_python.PYTHON.removeprefix("python") == release
 
 
 @pytest.mark.parametrize(
     ("found", "words"),
-    [([], "no Python was found"), ([python(9)], "python3.9 is 3.9"), ([python(12, ensurepip=False)], "3.12-venv")],
+    [([], "no Python was found"), ([python(13)], "python3.13 is 3.13"), ([python(14, ensurepip=False)], "3.14-venv")],
 )
 def test_missing_prerequisite_is_named(found: list[Interpreter], words: str) -> None:
     with pytest.raises(SetupError, match=words):
@@ -45,14 +51,20 @@ def test_missing_prerequisite_is_named(found: list[Interpreter], words: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("host", "installed", "downloads"), [("bookworm", 11, True), ("bookworm", 13, False), (None, 11, False)]
+    ("host", "installed", "downloads"),
+    [
+        ("bookworm", python(15), True),
+        ("bookworm", python(14, io_flags=False), True),
+        ("bookworm", python(14), False),
+        (None, python(11), False),
+    ],
 )
 def test_python_of_image_is_downloaded_only_on_debian_without_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host: str | None, installed: int, downloads: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host: str | None, installed: Interpreter, downloads: bool
 ) -> None:
     monkeypatch.setattr(debian_python, "host_suite", lambda: host)
     monkeypatch.setattr(debian_python, "ensure", lambda cache, host: Path(sys.executable))
-    assert len(setup_venv.add_python_of_image([python(installed)], tmp_path, tmp_path)) == 1 + downloads
+    assert len(setup_venv.add_python_of_image([installed], tmp_path, tmp_path)) == 1 + downloads
 
 
 def test_installed_python_is_used_if_the_download_fails(
@@ -75,8 +87,8 @@ def test_python_comes_from_the_mirrors_of_the_machine() -> None:
     ]
     lines = debian_python.sources_for_suite("\n".join(targets), "bookworm").splitlines()
     assert [line.split()[2:4] for line in lines] == [
-        ["http://mirror.example/debian/", "trixie"],
-        ["http://mirror.example/security/", "trixie-security"],
+        ["http://mirror.example/debian/", "forky"],
+        ["http://mirror.example/security/", "forky-security"],
     ]
 
 

@@ -16,9 +16,6 @@ from collections import Counter
 from pathlib import Path
 from types import CodeType, FrameType
 
-# Python 3.11 can profile only the calling thread, which is the one of the event loop.
-_set_profile = getattr(threading, "setprofile_all_threads", sys.setprofile)
-
 
 class Counters:
     """The signal handlers of one process. `directory` has the library that counts allocations, and gets the answers."""
@@ -33,9 +30,9 @@ class Counters:
         if self._is_counting:
             self._calls.clear()
             self._answer(None)
-            _set_profile(self._on_event)
+            threading.setprofile_all_threads(self._on_event)
             return
-        _set_profile(None)
+        threading.setprofile_all_threads(None)
         names: Counter[str] = Counter()
         for code, count in self._calls.items():
             names[f"{Path(code.co_filename).stem}: {code.co_qualname}"] += count

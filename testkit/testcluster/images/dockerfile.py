@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from scripts import debian_python
 from testkit.testcluster.command import run, stream
 from testkit.testcluster.images import oci, wheel
 from testkit.testcluster.images.catalog import PRODUCT, WORKLOAD, Archive, remove_older_archives
@@ -24,24 +25,27 @@ from testkit.testcluster.images.wheel import PRODUCT_SOURCES, source_files
 from testkit.testcluster.paths import REPOSITORY, ClusterPaths
 from testkit.testcluster.progress import Progress, Step
 
-BASE = "localhost/curve-base:python3.13-trixie"
+BASE = "localhost/curve-base:python3.14-trixie"
 SUITE = "trixie"
 SOURCES = Path("/etc/apt/sources.list.d/debian.sources")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 EPOCH = "1767225600"
-BASE_PACKAGES = ("ca-certificates", "python3", "python3-venv")
+BASE_PACKAGES = ("ca-certificates", "netbase", "tzdata")
+PYTHON_ROOT = Path("/opt/python")
+"""Debian 13 has only an older Python, so the base image gets that of `debian_python`, with its own libraries."""
+UNUSED_PYTHON_FILES = ("usr/share/doc", "usr/share/man", "usr/share/locale", "usr/lib/*/gconv", "usr/lib/**/*.a")
 # Commands run in a private mount namespace, so that no mounts are left behind if they are killed.
 OWN_MOUNTS = ("unshare", "--mount", "--propagation", "private", "--")
 STORAGE_LIMIT = 12 << 30
 # This hook removes the files that mmdebstrap copies from the host. It also makes apt delete downloaded packages, as in
 # the public base images.
-CLEAN = r"""
+CLEAN = rf"""
 cd "$1"
 rm -rf etc/apt/sources.list.d/* etc/resolv.conf etc/hostname etc/apt/apt.conf.d/99mmdebstrap
 rm -rf var/cache/apt/*.bin var/lib/apt/lists/* var/lib/dpkg/*-old var/cache/debconf/*-old var/log/*.log var/log/apt
-echo 'APT::Keep-Downloaded-Packages "false"; DPkg::Post-Invoke { "rm -f /var/cache/apt/archives/*.deb || true"; };' \
+echo 'APT::Keep-Downloaded-Packages "false"; DPkg::Post-Invoke {{ "rm -f /var/cache/apt/archives/*.deb || true"; }};' \
     > etc/apt/apt.conf.d/curve-no-archives
-ln -s /usr/bin/python3 usr/local/bin/python
+for name in python python3; do ln -s {PYTHON_ROOT}/usr/bin/{debian_python.PYTHON} usr/local/bin/$name; done
 """
 APT_OPTIONS = ('Acquire::Languages "none"', 'Apt::Install-Recommends "false"')
 EXCLUDED_PATHS = ("/usr/share/man/*", "/usr/share/info/*", "/usr/share/locale/*", "/usr/share/doc/*")
@@ -101,6 +105,17 @@ def _write_sources(directory: Path) -> Path | None:
     file = directory / "debian.sources"
     file.write_text(text)
     return file
+
+
+def _unpack_python(directory: Path) -> Path:
+    """Create `directory`, and return a tree in it that works at `PYTHON_ROOT`."""
+    directory.mkdir()
+    root = debian_python.unpack(directory, PYTHON_ROOT, debian_python.host_suite() or SUITE)
+    run(["rm", "-rf", *(path for pattern in UNUSED_PYTHON_FILES for path in root.glob(pattern))])
+    # The image's files get another modification time, and its pods cannot write bytecode.
+    options = ["-q", "--invalidation-mode=unchecked-hash", "-s", str(root), "-p", str(PYTHON_ROOT)]
+    run([sys.executable, "-I", "-m", "compileall", *options, root / "usr/lib" / debian_python.PYTHON], timeout=600)
+    return root
 
 
 def archives(
@@ -190,6 +205,8 @@ class _Builder:
                 self._debootstrap(archive)
                 container = self._buildah("from", "scratch").strip()
                 self._buildah("add", "--quiet", container, str(archive), "/")
+                python = _unpack_python(Path(directory, "python"))
+                self._buildah("add", "--quiet", container, str(python), str(PYTHON_ROOT))
                 self._buildah("config", "--cmd", "python3", container)
                 self._buildah("commit", "--quiet", "--rm", "--timestamp", EPOCH, container, image)
         self._buildah("tag", image, BASE)

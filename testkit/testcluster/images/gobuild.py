@@ -1,6 +1,6 @@
 """Build the programs that no package provides from pinned Go modules into $CURVE_CACHE/bin.
 
-The Go toolchain is a pinned conda-forge package, which is downloaded when the first program must be built. A program is
+The Go toolchain has a pinned version, and is downloaded only when the first program must be built. A program is
 rebuilt only when the toolchain, its go.mod, go.sum, sources or build flags change. Programs are built without cgo, so
 they also run in images without a C library. Everything that Go downloads and compiles is below $CURVE_CACHE/go.
 """
@@ -20,6 +20,8 @@ from testkit.testcluster.images.program_cache import ProgramCache
 from testkit.testcluster.paths import PROGRAM_SOURCES, ClusterPaths
 from testkit.testcluster.progress import Progress
 
+GO_VERSION = "1.27.5"
+# conda-forge's Go is older. It only downloads `GO_VERSION` from the module proxy, verifies it and starts it.
 TOOLCHAIN = conda.Package(
     "go-1.26.3-h1a1113d_0.conda", "79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da"
 )
@@ -131,7 +133,7 @@ def source_hash(program: Program, sources: Path = PROGRAM_SOURCES) -> str:
     """Return a hash of all inputs of a program's build."""
     directory = sources / program.module
     flags = linker_flags(program, version_of(program, sources))
-    digest = hashlib.sha256("\0".join((TOOLCHAIN.version, program.package, flags, *FLAGS)).encode())
+    digest = hashlib.sha256("\0".join((GO_VERSION, program.package, flags, *FLAGS)).encode())
     for path in sorted([directory / "go.mod", directory / "go.sum", *directory.rglob("*.go")]):
         digest.update(f"\0{path.relative_to(directory)}\0".encode() + path.read_bytes())
     return digest.hexdigest()
@@ -214,7 +216,7 @@ class GoBuilder:
         environment = {
             "CGO_ENABLED": "0",
             "GOROOT": str(self._root),
-            "GOTOOLCHAIN": "local",
+            "GOTOOLCHAIN": f"go{GO_VERSION}",
             "GOWORK": "off",
             "GOPATH": str(self._places.go),
             "GOMODCACHE": str(self._places.go / "modules"),

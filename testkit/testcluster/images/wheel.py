@@ -27,7 +27,7 @@ MAX_CACHED_WHEELS = 4
 DAY = 86400.0
 BASE_LIBC = ("glibc", "2.41")
 """The C library of the base image, Debian 13."""
-BASE_PYTHON = "cpython-313-x86_64-linux-gnu"
+BASE_PYTHON = "cpython-314-x86_64-linux-gnu"
 
 
 def source_files(names: Sequence[str], repository: Path = REPOSITORY) -> list[Path]:
@@ -46,7 +46,8 @@ def _ignored(path: Path) -> bool:
 
 def is_compatible_with_image() -> bool:
     """Return whether extensions compiled on this host run in the image: same Python ABI, and no newer glibc."""
-    name, version = platform.libc_ver()
+    # The compiler links against the system's C library, whereas this Python may have its own.
+    name, _, version = run(["getconf", "GNU_LIBC_VERSION"]).strip().partition(" ")
     return (
         sysconfig.get_config_var("SOABI") == BASE_PYTHON
         and name == BASE_LIBC[0]

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from curve_storage.system import syscalls
 from tests.simulation.runtime.disk import MOUNTS, PAGE, Directory, Disk, File, close, disk_at
 from tests.simulation.runtime.loop import RUNNING, Killed
 
@@ -90,7 +91,7 @@ class SimOs:
 
     def preadv(self, fd: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
         file = self._file(fd)
-        if flags & real_os.RWF_NOWAIT and self._rng.random() < 0.1:
+        if flags & syscalls.RWF_NOWAIT and self._rng.random() < 0.1:
             raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
         done = 0
         for buffer in buffers:
@@ -119,7 +120,7 @@ class SimOs:
 
     def pwritev(self, fd: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
         done = self.pwrite(fd, b"".join(buffers), offset)
-        if flags & real_os.RWF_DSYNC:
+        if flags & syscalls.RWF_DSYNC:
             self.fsync(fd)
         return done
 

@@ -26,12 +26,12 @@ import struct
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from compression import zstd
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Annotated, Final, Literal, Protocol, TypeVar
 
 import msgspec
-import zstandard
 from msgspec import Meta
 from msgspec.structs import replace
 
@@ -317,7 +317,7 @@ def _nonce(pack: bytes, offset: int) -> bytes:
 
 
 def compress(data: bytes) -> bytes:
-    return zstandard.ZstdCompressor(level=1).compress(data)
+    return zstd.compress(data, level=1)
 
 
 def pad(compressed: bytes) -> bytes:
@@ -328,11 +328,17 @@ def pad(compressed: bytes) -> bytes:
 def decompress(compressed: bytes, limit: int) -> bytes:
     """Return the content of a Zstandard frame. Raise Corruption if it is invalid or exceeds `limit` bytes."""
     try:
-        if not 0 <= zstandard.frame_content_size(compressed) <= limit:
+        size = zstd.get_frame_info(compressed).decompressed_size
+        if size is None or size > limit:
             raise Corruption("the decompressed data is larger than its limit")
-        return zstandard.ZstdDecompressor().decompress(compressed, allow_extra_data=True)
-    except zstandard.ZstdError as error:
+        decompressor = zstd.ZstdDecompressor()
+        # The extra byte reveals a frame whose header understates its size.
+        data = decompressor.decompress(compressed, max_length=size + 1)
+    except zstd.ZstdError as error:
         raise Corruption(f"the stored data cannot be decompressed ({error})") from error
+    if len(data) != size or not decompressor.eof:
+        raise Corruption("the stored data cannot be decompressed (the frame does not end where its header says)")
+    return data
 
 
 def decode_blob(cipher: Cipher, piece: Piece, blob: Blob, stored: bytes) -> bytes:

@@ -229,8 +229,7 @@ class TaskRunner(ScrapeCollector):
                 self._spawn(task_id)
 
     async def _interrupt(self, task_id: str) -> None:
-        # Cancel repeatedly, because before Python 3.12, `wait_for` in a step swallows a cancellation that coincides
-        # with its result.
+        # Cancel repeatedly, because a library that a step calls may swallow a cancellation.
         while task_id in self._running:
             worker = self._running[task_id].worker
             worker.cancel()

@@ -197,10 +197,6 @@ def test_runtime_lock_file_matches_tested_versions() -> None:
     assert not {"pytest", "mypy", "ruff"} & set(runtime)
 
 
-def test_base_image_packages_include_python() -> None:
-    assert "python3" in dockerfile.BASE_PACKAGES
-
-
 def test_pure_python_image_has_its_own_cache_key() -> None:
     assert content_key(TARGETS[0], compiled=False) != content_key(TARGETS[0])
 
