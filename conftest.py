@@ -3,8 +3,6 @@
 Stalls and durations that passing tests print are repeated at the end of the run, so that they appear in CI logs.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 

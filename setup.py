@@ -8,8 +8,6 @@ outside (mutation tests patch the pure Python form), no `slice` objects, no `awa
 annotations that are true at run time.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor

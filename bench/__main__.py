@@ -1,7 +1,5 @@
 """Prepare and run a benchmark by its name (`make bench NAME=... ARGS=...`), or list the names."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

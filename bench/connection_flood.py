@@ -4,8 +4,6 @@ The server is the one that the MDS uses, with mutual TLS and a method that does 
 process and another loopback address, and replaces every connection that the server closes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing
@@ -107,7 +105,7 @@ async def measure(tls: TlsFiles, port: int, http_port: int, seconds: float, star
         while (started := time.monotonic()) < deadline:
             try:
                 await asyncio.wait_for(attempt(), TIMEOUT_SECONDS)
-            except (OSError, EOFError, grpc.RpcError):
+            except OSError, EOFError, grpc.RpcError:
                 failures += 1
             durations.append(time.monotonic() - started)
             await asyncio.sleep(0.2)

@@ -3,8 +3,6 @@
 This needs root, and the cpu controller of cgroup v1 or v2.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

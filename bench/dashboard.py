@@ -4,8 +4,6 @@ The volumes exist in a real playground. One machine cannot attach them all, so o
 proxy repeats its metrics for each of the others. The dashboard runs in its own process and collects as usual.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

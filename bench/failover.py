@@ -5,8 +5,6 @@ neither `doctor` nor the dashboard meanwhile, because all nodes share the machin
 and PVCs of the default namespace. Requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

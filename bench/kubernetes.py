@@ -5,8 +5,6 @@ from creating `--burst` PVCs together until the last is Bound. Times come from A
 delay. All objects are labeled and deleted afterwards, including those left by a killed run.
 """
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import json

@@ -10,8 +10,6 @@ The result is what a user waits for, so it includes any difference in the commit
 The benchmark needs root and twice the disk space of the cache, and no test cluster may exist.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

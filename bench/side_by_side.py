@@ -11,8 +11,6 @@ The file jobs and the volume jobs run one after the other on separate clusters, 
 needs. `bench.harness.comparison` has the goals and the report. Curve's daemons run the packages on PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -4,8 +4,6 @@ The pages are plain Markdown, so that they also read well in the repository. The
 README.md: each second-level heading becomes a section that contains the pages listed below it.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A test fails when the committed files are out of date.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

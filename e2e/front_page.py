@@ -5,8 +5,6 @@ The part `demo` runs the demo in a temporary playground. The part `incident` nee
 powers off a node. Every page of the dashboard is saved in build/screenshots/kubernetes, before and after that.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -6,8 +6,6 @@ This needs the cluster of `make up`. For a comparison, the option takes the plug
 that could copy only while the pods were stopped. e2e/tests/test_migration.py shares the other functions.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

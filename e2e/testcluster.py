@@ -1,7 +1,5 @@
 """Command line of the test cluster: `python -m e2e.testcluster`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Count the hand-written words of the documentation, for each directory or for each given page (`make words`)."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from pathlib import Path

@@ -3,8 +3,6 @@
 The schema of `cluster.spec` is that of the resource, so Helm rejects a misspelled field at installation.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Generate the Grafana dashboards of the Helm chart."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check a release's tag, and build its chart and wheel. The release targets of the Makefile run this script."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """Open a dashboard in Debian's Chromium."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

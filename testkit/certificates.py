@@ -1,7 +1,5 @@
 """A certificate authority for tests that writes CA, server and client certificates as PEM files."""
 
-from __future__ import annotations
-
 import datetime
 import os
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ This module imports only the product, so that a test can also run its source in 
 each line, as JSON. It steals from the first, and prints the result of `Intruder.try_everything` for each further one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

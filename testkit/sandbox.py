@@ -4,8 +4,6 @@ Nothing in the sandbox can outlive the benchmark. `unshare` dies with the benchm
 `unshare`, and the kernel then destroys the namespaces.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

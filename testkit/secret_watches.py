@@ -1,7 +1,5 @@
 """Watches on Secrets that an intruder opens with the identity of a node, and keeps open after the node is isolated."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

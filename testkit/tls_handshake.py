@@ -1,7 +1,5 @@
 """What a hostile client and a gRPC server need to begin a TLS handshake."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime

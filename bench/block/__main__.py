@@ -14,8 +14,6 @@ It prints a table and writes `build/bench.json` as {job: {target: value}}, in IO
 comparable across machines, so the goal of every job is a share of the `bare` target.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import signal

@@ -5,8 +5,6 @@ in scattered writes of 256 KiB. The difference between the last two grows with t
 not. The exit status is 1 if the projected nightly pass takes more than four hours, or if a restore differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -1,7 +1,5 @@
 """A playground with its own snapshotclone processes and a slow S3 bucket, for the benchmarks of backups."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

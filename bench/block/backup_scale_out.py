@@ -4,8 +4,6 @@ One volume is backed up and restored by one instance, and then by three. Each pr
 core, so that a small machine stands in for several. The exit status is 1 if a goal is missed or a restore differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -6,8 +6,6 @@ and their CPU time include their background work, such as heartbeats. The exit s
 reads more than 3% of its source, or if the last one does not restore exactly.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -8,8 +8,6 @@ calls block. Performance that this code cannot reach is limited by the machine, 
 The `unsynced` target omits the syncs. It is not durable and shows what the CPUs alone allow.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

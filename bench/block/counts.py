@@ -6,8 +6,6 @@ Unlike times, counts hardly depend on the machine. They include the periodic wor
 the requests are slow. The job runs once for each kind of count, so that the counters do not count each other.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 from dataclasses import asdict, dataclass

@@ -4,8 +4,6 @@ The jobs are pgbench's default transaction and single-row commits in MariaDB. Al
 another, and all but the local disk keep three replicas. Missing Debian packages are installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ The two are measured alternately, and each figure is a median. The goals apply t
 Curve processes, and is the better guide on a busy machine. The exit status is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import signal

@@ -5,8 +5,6 @@ and reads through NBD (4 KiB at depth 32, then 1 MiB at depth 4). The second clu
 all its processes is measured for `--watch` seconds once it is idle. Every copyset has a replica on every chunkserver.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -6,8 +6,6 @@ writing, and is reattached, checked and mounted as the driver would do it. The e
 missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

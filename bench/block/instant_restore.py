@@ -5,8 +5,6 @@ the restore command, attaching, mounting and the first query. The exit status is
 database differs from its source after the restore has finished.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Each argument names an interpreter that has Curve's dependencies, and a director
 gets a cluster, and the clusters are loaded in turn. The ratios are medians over the rounds, relative to the first one.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import statistics

@@ -4,8 +4,6 @@ The two are measured alternately, and each figure is a median. The CPU time is t
 are on one disk and one machine. The exit status is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

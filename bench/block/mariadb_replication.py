@@ -5,8 +5,6 @@ replication. One client commits transactions of 1,000 rows: first as fast as it 
 at which the lag is measured. The exit status is 1 if a goal is missed or the replica's table differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import socket

@@ -4,8 +4,6 @@ Each node is a network namespace with one chunkserver. The traffic is everything
 the others, with packet headers and heartbeats. The exit status is 1 if it reaches 5% of the bytes read in any job.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -8,8 +8,6 @@ py-spy sampling Python functions. A function's cost is its share of the samples 
 in the first run. Python functions divide up only the user time, and count only while they hold the GIL.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

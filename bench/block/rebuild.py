@@ -6,8 +6,6 @@ so the new member cannot catch up from it. Each further snapshot contains only w
 setup is scaled down, so only the ratios within one run are meaningful.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -4,8 +4,6 @@ Three phases alternate: pgbench alone, with a group snapshot in each interval, a
 this machine, so the last phase also pays for the standby's CPU and disk. The exit status is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

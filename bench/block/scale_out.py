@@ -7,8 +7,6 @@ and the queues deep, because a sequential writer keeps only the copyset of its c
 The result is meaningful if the busiest process is near its limit while the machine is not.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import statistics

@@ -4,8 +4,6 @@ fio reaches Curve over NBD and Ceph through librbd. The stall of a snapshot is m
 includes the flush. Repeated measurements are reported as their median.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -19,7 +17,6 @@ from dataclasses import asdict, dataclass
 from itertools import count
 from pathlib import Path
 from statistics import median
-from typing import TypeVar
 
 from bench.harness import block_jobs, output
 from bench.harness.history import ROOT
@@ -45,8 +42,6 @@ from testkit.playground.cluster import (
     require,
     workspace,
 )
-
-T = TypeVar("T")
 
 _VOLUME = "/bench"
 _CLONE = "/bench-clone"
@@ -111,7 +106,7 @@ class SnapshotBench:
     def close(self) -> None:
         self._wait(self._client.close())
 
-    def _wait(self, work: Awaitable[T]) -> T:
+    def _wait[T](self, work: Awaitable[T]) -> T:
         return self._runner.run(asyncio.wait_for(work, _TIMEOUT_SECONDS))
 
     def _fio(self, job: str, *extra: str, socket: str = "", seconds: float = 0) -> block_jobs.Result:

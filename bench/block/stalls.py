@@ -6,8 +6,6 @@ request, and the longest period in which no request completed. Goals apply to th
 measure. A separate column shows the stall caused by the process's return (restart, SIGCONT, and leaders moving back).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ Each job runs on its baseline, and on a mount of a playground whose object store
 daemons run compiled, as in the container image. Only the ratios are meaningful, and the goals apply at scale 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ depend little on other load, except that a slow job sends more batches of its jo
 missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import mmap

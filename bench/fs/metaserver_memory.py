@@ -7,8 +7,6 @@ file is created through a write-behind journal and has one slice. The daemon's m
 bounded) and its connections are not included.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib
@@ -31,7 +29,7 @@ from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine, ReplicaContext
 from curve_storage.fs.protocol import dump_format
 from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
-from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, ReplyT, RequestHeader, encode
+from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import decode_reply
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.leases import AcquireLease, JournaledCommand, ReplayJournal
@@ -63,7 +61,7 @@ async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
     directories = []
     logged = 0
 
-    def do(command: BaseCommand[ReplyT], session: int = 1) -> ReplyT:
+    def do[ReplyT: Reply](command: BaseCommand[ReplyT], session: int = 1) -> ReplyT:
         nonlocal logged
         number = next(numbers)
         payload = encode(command)

@@ -4,8 +4,6 @@ The tree is made by cloning a directory of small files. One file in a hundred is
 disk cache. A new mount then lists every directory, and opens and reads every file.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

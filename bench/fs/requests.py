@@ -6,8 +6,6 @@ other load. The object store is a directory, and the mounts' disk writes include
 pause in which the kernel's cached attributes expire, and the counts include a few renewals of sessions and leases.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Results that are each compared with a goal, and the table in which a benchmark reports them."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from pathlib import Path
 

@@ -8,8 +8,6 @@ A single partition involves only the three metaservers of its copyset. The resul
 metaserver is near its limit while the load generator and the machine are not.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

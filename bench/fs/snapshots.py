@@ -4,8 +4,6 @@ It runs on a playground, with a real mount and an object store on a volume. `cp 
 favors it. The goal for the time is defined for 10,000 files; the default is smaller so that the run is short.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -5,8 +5,6 @@ are compared, the two sides alternate. The job `neighbour` runs only if it is na
 missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools
@@ -20,7 +18,6 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
-from typing import TypeVar
 
 from bench.fs.rows import Row, report_rows
 from bench.harness import output
@@ -53,7 +50,6 @@ from testkit.playground.fs_cluster import (
 from testkit.workloads import neighbour
 from testkit.workloads.synced_log import Log
 
-T = TypeVar("T")
 JOBS = ("reads", "appends", "overwrites", "latency", "mariadb")
 _STORE_SIZE = GiB
 _OBJECT_WRITE = INLINE_LIMIT + 4 * KiB
@@ -226,7 +222,7 @@ class Job:
             self._metric("volumehost", "curve_fs_store_bytes_total", operation="read"),
         )
 
-    def _maintain(self, work: Callable[[MaintenanceSession], Awaitable[T]]) -> T:
+    def _maintain[T](self, work: Callable[[MaintenanceSession], Awaitable[T]]) -> T:
         async def in_session(cluster: Cluster) -> T:
             async with open_session(cluster, self._name) as session:
                 return await work(session)

@@ -4,8 +4,6 @@ Every object server has the same CPU limit. It is so low that the servers are th
 where they stand in for servers that each have a core. The ratios are meaningful, and the rates are not.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

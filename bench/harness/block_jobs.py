@@ -1,7 +1,5 @@
 """Define and run the fio jobs of the block benchmarks, and parse their reports."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

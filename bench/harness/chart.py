@@ -1,7 +1,5 @@
 """Draw the documentation's performance charts from bench/history.jsonl and bench/side_by_side.json (`make docs`)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

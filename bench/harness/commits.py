@@ -1,7 +1,5 @@
 """Check out and compile other commits of this repository, so that a benchmark can run their daemons."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

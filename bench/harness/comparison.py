@@ -1,7 +1,5 @@
 """The measurements of several systems over several rounds, the goals of the data path, and the tables of both."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence

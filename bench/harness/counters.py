@@ -3,8 +3,6 @@
 The code that runs inside the processes is in the directory `counter`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -27,7 +25,9 @@ def prepare(directory: Path) -> dict[str, str]:
     """Compile the allocation counter into `directory`, and return the environment variables that the processes need."""
     include = f"-I{sysconfig.get_path('include')}"
     library = directory / "allocations.so"
-    subprocess.run(["cc", "-std=gnu23", "-O2", "-shared", "-fPIC", include, "-o", library, _SOURCES / "allocations.c"], check=True)
+    subprocess.run(
+        ["cc", "-std=gnu23", "-O2", "-shared", "-fPIC", include, "-o", library, _SOURCES / "allocations.c"], check=True
+    )
     path = os.pathsep.join(filter(None, (str(_SOURCES), os.environ.get("PYTHONPATH"))))
     return {"BENCH_COUNTER_DIRECTORY": str(directory), "PYTHONPATH": path}
 

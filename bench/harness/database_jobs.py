@@ -1,7 +1,5 @@
 """Measure the transactions per second of PostgreSQL and MariaDB in a directory. Both sync every commit."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Read the request counters of block devices (see Documentation/block/stat.rst in Linux)."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

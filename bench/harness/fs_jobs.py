@@ -1,7 +1,5 @@
 """The workloads of `bench.fs`, which run in a directory on any file system."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib.metadata

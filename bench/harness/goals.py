@@ -1,7 +1,5 @@
 """Performance goals and their evaluation. `comparison` has the goals that refer to an earlier commit."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Read and append to `bench/history.jsonl`, which has the machine, commit and results of each recorded run."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

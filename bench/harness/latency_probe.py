@@ -1,7 +1,5 @@
 """Run a steady 4 KiB load on a block device and time every request, in order to measure stalls."""
 
-from __future__ import annotations
-
 import itertools
 import mmap
 import os

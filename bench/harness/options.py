@@ -1,16 +1,11 @@
 """The command-line options that several benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-Number = TypeVar("Number", int, float)
 
 
-def at_least(minimum: Number) -> Callable[[str], Number]:
+def at_least[Number: (int, float)](minimum: Number) -> Callable[[str], Number]:
     """Return an argument type for the numbers from `minimum` on. They have the same type as `minimum`."""
 
     def number(text: str) -> Number:

@@ -1,7 +1,5 @@
 """Argument parsing, console tables and JSON output that the benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

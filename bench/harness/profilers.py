@@ -3,8 +3,6 @@
 Both sample only threads that are running, so a function's share of the samples is its share of CPU time.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Measure one step of a workload: its rate, the CPU time of the processes and their busiest thread, and disk writes."""
 
-from __future__ import annotations
-
 import os
 import resource
 import time

@@ -5,8 +5,6 @@ Each workload yields steps. The caller measures a step before it requests the ne
 for the sizes and the numbers of files.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil
@@ -21,12 +19,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from bench.harness.steps import Step
 from curve_storage.units import KiB, MiB
 
-T = TypeVar("T")
 ONE_WRITER = "1 MiB writes and fsync (MiB/s)"
 FOUR_WRITERS = "1 MiB writes, four writers (MiB/s)"
 WARM_GIT_STATUS = "git status, warm (files/s)"
@@ -78,7 +74,7 @@ def _read_randomly(path: Path, mebibytes: int, count: int) -> None:
             _verify(os.pread(file.fileno(), 4 * KiB, start) == _BLOCK[start % MiB : start % MiB + 4 * KiB], path)
 
 
-def _in_parallel(work: Callable[[T], object], items: Iterable[T]) -> None:
+def _in_parallel[T](work: Callable[[T], object], items: Iterable[T]) -> None:
     with ThreadPoolExecutor(_WORKERS) as pool:
         list(pool.map(work, items))
 

@@ -6,8 +6,6 @@ volume. With 512 MiB and 32 GiB, for example, it has the first 4 KiB of every 25
 and sequential jobs the small one, so no job reads a hole, and no job makes the volume grow without limit.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Most run on one large volume with a snapshot. `used_volume` explains its large a
 the large area, and each round writes another *portion* of them: one was written before the snapshot, and one never.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Collection, Iterator

@@ -5,8 +5,6 @@ records to a log meanwhile, to show how much the checkpoint delays the write-ahe
 method rewrites each file's whole head and syncs one file after another, without any pacing.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

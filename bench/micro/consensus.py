@@ -3,8 +3,6 @@
 Run it with `python -m bench.micro.consensus`.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -7,8 +7,6 @@ batch into an aligned buffer.
 The last line compares the duration of a direct write from scattered pages with that from a `BufferPool`'s huge pages.
 """
 
-from __future__ import annotations
-
 import argparse
 import mmap
 import os

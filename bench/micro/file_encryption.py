@@ -1,7 +1,5 @@
 """Compare sizes of the unit that one tag authenticates in an encrypted file system, and two ways to decrypt."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

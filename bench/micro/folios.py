@@ -4,8 +4,6 @@ The kernel caches a large write in large folios, and scans a whole folio for eac
 fills chunk-sized files with writes of several sizes, and then times random unsynced 4 KiB writes.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -5,8 +5,6 @@ overwriting and calling fdatasync, and with aligned direct I/O. The methods alte
 them. The exit status is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import mmap
 import os

@@ -8,8 +8,6 @@ cost. `cleartext` has the TLS mode AuthenticateOnly, and `TLS` has the mode Encr
 event loop's own TLS layer, which shows what `wire.tls_transport` saves.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -6,8 +6,6 @@ a loop device. The results are printed and written to `build/peers.json`. A kill
 run deletes its data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ fio accesses the image through its rbd engine without a client cache. A write is
 logged it, so every write is durable. Authentication and TLS are disabled, which favors Ceph.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import uuid
@@ -163,7 +161,7 @@ class Ceph:
     def _all_up(self) -> bool:
         try:
             return bool(json.loads(command(self._ceph("osd", "stat", "-f", "json")))["num_up_osds"] == _OSDS)
-        except (RuntimeError, ValueError, KeyError):
+        except RuntimeError, ValueError, KeyError:
             return False
 
     def _ceph(self, *arguments: str) -> list[str]:

@@ -1,7 +1,5 @@
 """Run the programs of `bench.fs` on another shared file system with three replicas, inside a sandbox."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

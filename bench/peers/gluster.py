@@ -4,8 +4,6 @@ In the default configuration ("gluster"), writes are acknowledged from the brick
 O_DIRECT to the bricks and disables write-behind, which is closer to Curve's durability guarantee.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

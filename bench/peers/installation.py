@@ -1,7 +1,5 @@
 """Install another storage system's Debian packages without starting its daemons."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The example neither persists nor replicates anything, so no file system that han
 much faster.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

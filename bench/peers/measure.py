@@ -1,7 +1,5 @@
 """Start, benchmark and stop one storage system inside its sandbox. Only `python -m bench.peers` runs this."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Format the results of a comparison with other storage systems."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

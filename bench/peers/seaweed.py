@@ -3,8 +3,6 @@
 Two of its defaults favor it: the filer's metadata is not replicated, and the servers do not sync their writes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run one case, or all at their full size. The exit status is 1 if a case fails or misses a goal."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """The metadata of a large cluster, and simulated chunkservers and writers that behave as if it were real."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -8,8 +8,6 @@ For the load, a pod on each node runs fio on a block PVC and on a shared PVC, wh
 Requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

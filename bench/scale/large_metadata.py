@@ -5,8 +5,6 @@ metadata is generated, and this process simulates the chunkservers and the write
 session code, and share ten connections.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

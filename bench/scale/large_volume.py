@@ -4,8 +4,6 @@ The volume is attached to this machine from a playground, with the mkfs command 
 provisioned; `large_metadata` measures the MDS with a completely written one.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ The default cluster has 1,020 chunkservers and 102,000 copysets. The sizes of et
 are reported too. Everything runs Curve's real code, except for the network and etcd.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import time

@@ -6,8 +6,6 @@ During each step, another process creates, looks up and removes files in a secon
 how long each request takes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -3,8 +3,6 @@
 Requires root. A volume's memory is that of its data process, without the program files that all of them share.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import mmap

@@ -3,8 +3,6 @@
 The MDS is real, and the disks are simulated. The pool counts as full at the first write that would have to wait.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 

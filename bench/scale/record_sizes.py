@@ -1,7 +1,5 @@
 """Measure the size of etcd records, and the memory that a client needs for a volume's segment map."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -5,8 +5,6 @@ The costs are those of both sites together. They include the writes themselves, 
 background work.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

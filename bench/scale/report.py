@@ -1,7 +1,5 @@
 """Print the figures of a case next to their goals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

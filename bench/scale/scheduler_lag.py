@@ -3,8 +3,6 @@
 The MDS is real, and the disks are simulated. All figures are CPU time.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 

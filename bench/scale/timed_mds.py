@@ -4,8 +4,6 @@ Each line of the file has the seconds that a stall lasted, and the CPU seconds t
 machine only the second figure says anything about the MDS. The metric of the loop's lag samples too rarely for this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

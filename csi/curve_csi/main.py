@@ -5,8 +5,6 @@ also recover pods from lost nodes and reconcile replications. In the node role, 
 (`_host`), and may also register with the kubelet. In either role, it may request and renew its own certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

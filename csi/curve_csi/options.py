@@ -1,7 +1,5 @@
 """The command line of `curve-csi`."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass, field, replace
 from pathlib import Path

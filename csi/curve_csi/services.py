@@ -1,7 +1,5 @@
 """The interface between a driver and the process that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Processes are found by an environment variable, and loop devices by state files.
 cleanup: they belong to the run's private mount namespace and disappear with its last process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

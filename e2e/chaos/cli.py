@@ -1,7 +1,5 @@
 """Run the chaos test: `python -m e2e.chaos --minutes 60 [--seed N]`. See docs/development/testing.md."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import ctypes

@@ -1,7 +1,5 @@
 """Take snapshots and backups of the loaded volumes and files, replicate the volumes, and verify every copy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Manage the system under test: network namespaces, faulty disks, the playground cluster and its supervisor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -370,5 +368,5 @@ def _list_keeper_descriptors(path: Path) -> list[str] | None:
             packet.send(connection, {"version": packet.VERSION, "op": "list"})
             received = packet.receive(connection)
             return list(received[0]["names"]) if received is not None else None
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None

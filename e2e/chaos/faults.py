@@ -1,7 +1,5 @@
 """Inject the planned faults, remove them after their duration, and wait for recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

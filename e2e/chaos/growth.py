@@ -9,8 +9,6 @@ Each period is therefore divided again, and the median is taken of the minima of
 period would miss a leak that begins late, or whose memory a single fault frees.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

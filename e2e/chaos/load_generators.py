@@ -1,7 +1,5 @@
 """Load generators that verify their data: worker threads with a shadow copy, and fio in verify mode."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import mmap

@@ -6,8 +6,6 @@ different domains may overlap. Within a domain, a fault starts only after the pr
 therefore loses at most one replica at a time and keeps its quorum, except during total outages, when I/O waits.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Log the events of a chaos run as text and JSON lines, and format its summary table."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Perform one chaos run: start the cluster and the load, inject faults, recover, and verify all data."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ While a write is in flight, both the old and the new version are legal. Once a v
 is. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import threading

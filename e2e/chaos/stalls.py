@@ -1,7 +1,5 @@
 """Record slow I/O requests so that stalls can be attributed to faults. All times are monotonic seconds."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Create the volumes of a chaos run and the verifying loads that use them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Run `writer` against a database, and check that the servers have every commit that it saw acknowledged."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Access the servers of a database in kubectl's namespace, as an administrator and as an application."""
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from typing import Any

@@ -6,8 +6,6 @@ This program runs in a pod, with the standard library and the database's command
 first error. For each acknowledged transaction, it prints the number and the Unix times of its start and end.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import select

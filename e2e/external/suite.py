@@ -1,7 +1,5 @@
 """Build Kubernetes' external storage tests and their images, run them on the test cluster, and read their report."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The operator normally waits days or months between the steps. Here each step is 
 has reached the pods.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from datetime import UTC, datetime

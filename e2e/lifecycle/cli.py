@@ -4,8 +4,6 @@ The exit status is 1 if data was lost, a scenario did not complete without inter
 goal.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Follow the guide "A node was compromised", while an intruder uses the credentials that the node had."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

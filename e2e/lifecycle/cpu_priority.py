@@ -9,8 +9,6 @@ node. The weights of its container, its pod and their parents are raised instead
 node's share of the host.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

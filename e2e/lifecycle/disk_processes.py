@@ -1,7 +1,5 @@
 """Give each disk a second process and kill one, and check that the administrator still sees one healthy disk."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

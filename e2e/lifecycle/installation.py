@@ -1,7 +1,5 @@
 """Manage the Curve installation of the lifecycle test, which starts on one node with three directories as disks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Run lifecycle scenarios and format the table of I/O stalls that each one caused."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each scenario injects a fault or follows a documented administrative procedure, 
 rest automatically.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable
@@ -153,7 +151,8 @@ def replace_disk(site: LifecycleInstallation) -> None:
     node = site.kube_cluster.nodes()[-1].name
 
     def disk() -> dict[str, Any]:
-        return next(each for each in site.status()["disks"] if each["node"] == node)
+        disks: list[dict[str, Any]] = site.status()["disks"]
+        return next(each for each in disks if each["node"] == node)
 
     before = disk()
     _lose_data(site, f"{before['name']}-0")

@@ -4,8 +4,6 @@ A unit test checks that they cover the fields of the CurveCluster. tests/support
 individually, against a control plane without nodes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 _PLACEMENT = {

@@ -1,7 +1,5 @@
 """The workloads of the lifecycle test: two StatefulSets, each with its own block volume and the shared PVCs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

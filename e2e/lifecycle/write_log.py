@@ -1,7 +1,5 @@
 """Find lost writes and I/O stalls in the log of one `writer`. This module performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

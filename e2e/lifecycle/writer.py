@@ -7,8 +7,6 @@ also reads the records of the pod OTHER. A second ring is written once and verif
 to the node's local disk as `TIME WORD NUMBER SECONDS TEXT` (see `write_log`).
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

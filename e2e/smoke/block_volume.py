@@ -1,7 +1,5 @@
 """Smoke test for block volumes: one pod writes to a PVC, and a pod on another node reads the data back."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Start the test cluster and run the smoke test (`make up`), or tear the cluster down (`make down`)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Describe the state of the test cluster after a failure: the status of Curve's resources and the unready pods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

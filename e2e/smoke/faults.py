@@ -1,7 +1,5 @@
 """Helpers for fault tests: find and kill Curve's processes, and run fio with verification meanwhile."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

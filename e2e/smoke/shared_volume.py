@@ -1,7 +1,5 @@
 """Smoke test for the shared file system: one pod on each node writes to and reads from the same PVC."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Any

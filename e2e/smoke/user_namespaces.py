@@ -3,8 +3,6 @@
 The cluster must have been created with `--recent-runtime`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from testkit.installation.install import FILES_CLASS, STORAGE_CLASS, XFS_CLASS

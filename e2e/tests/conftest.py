@@ -1,7 +1,5 @@
 """Fixtures for the test cluster and the Curve installation. Both are removed only if the tests created them."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterator
 

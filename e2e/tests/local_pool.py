@@ -1,7 +1,5 @@
 """Add a local pool to the test installation, and remove it again."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

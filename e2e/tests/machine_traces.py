@@ -1,7 +1,5 @@
 """List host resources before and after a test cluster runs, to detect leaks."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

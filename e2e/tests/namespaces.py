@@ -1,7 +1,5 @@
 """Run test workloads in a namespace that the test can delete."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

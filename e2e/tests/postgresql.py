@@ -1,7 +1,5 @@
 """Pods that run PostgreSQL under load, and that check a restored copy of its volumes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 It is created and deleted in seconds, so these tests do not need to touch the smoke test's cluster.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

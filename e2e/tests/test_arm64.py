@@ -1,7 +1,5 @@
 """Run the demo and read the format samples in an emulated arm64 machine, with both page sizes of Debian's kernels."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Test, upgrade and roll back the Helm release, as the README and the guides describe."""
 
-from __future__ import annotations
-
 import pytest
 
 from testkit.installation.install import NAMESPACE, RELEASE, Installation

@@ -1,7 +1,5 @@
 """CloudNativePG backs up and recovers a database through Curve's VolumeSnapshots."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The tests share one small CurveCluster. They depend on their order, but each can also run alone.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

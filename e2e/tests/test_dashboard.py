@@ -1,7 +1,5 @@
 """Enable the dashboard, reach it as `make up` and `kubectl curve dashboard` do, and disable it again."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

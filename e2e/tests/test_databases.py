@@ -3,8 +3,6 @@
 `make test-full PART=databases` runs them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

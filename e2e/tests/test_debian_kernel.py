@@ -1,7 +1,5 @@
 """Run the storage checks on Debian's own kernel, which is older than that of most development machines."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

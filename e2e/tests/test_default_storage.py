@@ -1,7 +1,5 @@
 """Install the chart's default storage values on nodes whose root disks are more than half full."""
 
-from __future__ import annotations
-
 import copy
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Build every stage of the Dockerfile as `docker build` does, without the wheel from the host, and use the images."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

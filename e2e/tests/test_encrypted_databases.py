@@ -3,8 +3,6 @@
 `make test-full PART=databases` runs this.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

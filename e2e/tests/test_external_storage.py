@@ -1,7 +1,5 @@
 """Both CSI drivers pass Kubernetes' own external storage tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Cause incidents on one installation, and judge what `doctor` and the dashboard say from their first seconds on."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

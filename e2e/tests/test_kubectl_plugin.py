@@ -1,7 +1,5 @@
 """Run every command of `kubectl curve` against a real installation, following its how-to guide."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -3,8 +3,6 @@
 Stalls are printed but not asserted, because the machine may be busy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

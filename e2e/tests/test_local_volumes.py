@@ -3,8 +3,6 @@
 `make test-full PART=local-volumes` runs this.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

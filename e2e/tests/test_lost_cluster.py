@@ -3,8 +3,6 @@
 This replaces the running test cluster with a new one.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

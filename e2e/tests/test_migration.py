@@ -1,7 +1,5 @@
 """PVCs are moved into Curve, between its classes and back with `kubectl curve migrate`, as the guide describes."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A namespace with both database charts and a shared PVC is deleted under load, and restored from its backups."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

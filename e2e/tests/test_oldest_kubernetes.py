@@ -1,7 +1,5 @@
 """Run the smoke test on the oldest release of Kubernetes that the chart accepts, in a cluster of its own."""
 
-from __future__ import annotations
-
 import json
 import sys
 

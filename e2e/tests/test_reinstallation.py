@@ -3,8 +3,6 @@
 The tests depend on their order. `make test-full PART=reinstallation` runs them.
 """
 
-from __future__ import annotations
-
 import copy
 import time
 from pathlib import Path

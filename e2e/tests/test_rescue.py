@@ -3,8 +3,6 @@
 `make test-full PART=rescue` runs this.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

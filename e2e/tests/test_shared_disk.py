@@ -1,7 +1,5 @@
 """Shared block volumes with real pods, by the commands of the how-to guides."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

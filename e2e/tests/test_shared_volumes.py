@@ -1,7 +1,5 @@
 """Test the shared file system on the test cluster: sharing, pod failures under load, quotas and deletion."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test block volumes on the test cluster: provisioning, process kills under load, expansion and node loss."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Snapshots, clones and backups of PVCs with real pods, by the commands of the how-to guides."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Iterator

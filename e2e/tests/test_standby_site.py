@@ -3,8 +3,6 @@
 Both sites share the test cluster, so each kubeconfig context of the guide becomes a pair of namespaces.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

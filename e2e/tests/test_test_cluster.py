@@ -3,8 +3,6 @@
 These tests use a separately named cluster, so they do not disturb the one that the other tests use.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

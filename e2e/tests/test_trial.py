@@ -1,7 +1,5 @@
 """Follow the tutorial of a trial: measure the speed, cut the power of a node under a writer, and restore a backup."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

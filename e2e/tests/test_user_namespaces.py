@@ -1,7 +1,5 @@
 """Run pods with `hostUsers: false` on block and shared PVCs, in a cluster of its own with a recent runtime."""
 
-from __future__ import annotations
-
 import platform
 import re
 import sys

@@ -1,7 +1,5 @@
 """Velero backs up and restores a block and a shared PVC through CSI snapshots, by the commands of its guide."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ it. The root file system has the Python version and the locked wheels of Curve's
 No arm64 program runs here: the packages are only unpacked, and this machine compiles the bytecode.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

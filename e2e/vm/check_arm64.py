@@ -5,8 +5,6 @@
 Like those of `check_storage`, the steps change the machine, and are not pytest tests.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -6,8 +6,6 @@ The steps load kernel modules and change the machine's LVM and cgroups, so run t
 are not pytest tests, because starting pytest and the `curve` command takes minutes under emulation.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

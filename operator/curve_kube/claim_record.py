@@ -7,8 +7,6 @@ Records are stored with backups, with volumes in the trash, and at a standby sit
 and an administrator's credentials create the PVC. `parse` therefore keeps only a fixed set of validated fields.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final, Literal
 

@@ -1,13 +1,11 @@
 """The client through which the operator, the CSI drivers and the kubectl plugin read and change Kubernetes objects."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import quote
 
 import msgspec
@@ -26,7 +24,6 @@ from curve_storage.telemetry import logs
 if TYPE_CHECKING:
     import aiohttp
 
-K = TypeVar("K", bound=KubeObject)
 
 _MAX_NAME_LENGTH: Final = 253
 _MAX_LIST_RESTARTS: Final = 2
@@ -40,7 +37,7 @@ log = logs.get("curve_kube.client")
 
 
 @dataclass(frozen=True)
-class WatchEvent(Generic[K]):
+class WatchEvent[K: KubeObject]:
     """A change of an object. `type` is ADDED, MODIFIED, DELETED, or BOOKMARK for an object with only a version."""
 
     type: str
@@ -88,14 +85,14 @@ class KubeClient:
     async def close(self) -> None:
         await self._connection.close()
 
-    async def get(self, kind: type[K], name: str, namespace: str = "") -> K | None:
+    async def get[K: KubeObject](self, kind: type[K], name: str, namespace: str = "") -> K | None:
         """Return an object, or None if it does not exist or cannot have this name. Raises MalformedObject."""
         try:
             return await self.require(kind, name, namespace)
         except NotFound:
             return None
 
-    async def require(self, kind: type[K], name: str, namespace: str = "") -> K:
+    async def require[K: KubeObject](self, kind: type[K], name: str, namespace: str = "") -> K:
         """Return an object that must exist. Raises NotFound or MalformedObject."""
         body = await self._read(Request("GET", _object_path(kind, name, namespace), headers=_headers()))
         return decoding.require_complete(decoding.from_json(kind, body))
@@ -142,7 +139,7 @@ class KubeClient:
                     return Resource(version, kind, each["name"], each["namespaced"])
         raise NotFound(f"the API server has no kind {kind!r} in the group {group!r}")
 
-    async def list(
+    async def list[K: KubeObject](
         self,
         kind: type[K],
         namespace: str = "",
@@ -170,7 +167,7 @@ class KubeClient:
             item = decode_and_warn(kind, body)
             yield decoding.require_complete(item) if strict else item
 
-    async def list_all(
+    async def list_all[K: KubeObject](
         self,
         kind: type[K],
         namespace: str = "",
@@ -214,7 +211,7 @@ class KubeClient:
         """Yield the pages of one version of a list, from which a watch can continue. Raises Expired."""
         return self._pages(kind, namespace, _selectors(labels, EVERYTHING), _JSON)
 
-    async def watch(
+    async def watch[K: KubeObject](
         self, kind: type[K], namespace: str = "", *, seconds: int, labels: Selector = EVERYTHING, version: str = ""
     ) -> AsyncIterator[WatchEvent[K]]:
         """Yield the changes since `version` for the given number of seconds. An object may have a `decode_error`.
@@ -386,7 +383,7 @@ class KubeClient:
             waited += delay
 
 
-def decode_and_warn(kind: type[K], body: bytes) -> K:
+def decode_and_warn[K: KubeObject](kind: type[K], body: bytes) -> K:
     """Decode an object of a list or a watch, and log a warning if it has a `decode_error`."""
     item = decoding.from_json(kind, body)
     if item.decode_error:

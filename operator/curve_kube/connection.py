@@ -1,7 +1,5 @@
 """The interface between the Kubernetes client and the way in which its requests reach the API server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Find the Kubernetes API server and the credentials for it, using the official client's loaders."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

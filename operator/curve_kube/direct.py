@@ -5,8 +5,6 @@ the process's memory usage. This module adds the timeouts and connection reuse t
 when the failed node may have run one of the API servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -122,7 +120,7 @@ class DirectConnection:
             self._open.add(client)
             try:
                 yield client
-            except (aiohttp.ClientError, OSError):
+            except aiohttp.ClientError, OSError:
                 # Replace the client, so that the next request loads the CA again in case it has been rotated.
                 self._open.discard(client)
                 await client.rest_client.close()

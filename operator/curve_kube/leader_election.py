@@ -8,8 +8,6 @@ the start of its last successful renewal, the leader begins no new work after RE
 ABORT_DEADLINE. A candidate takes over no earlier than after LEASE_DURATION.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -106,7 +104,7 @@ class LeaderElector:
                 await self._kube.create(Lease, self._manifest(None))
             else:
                 await self._kube.replace(Lease, self._manifest(stored, transition=step == "take"))
-        except (Aborted, AlreadyExists):
+        except Aborted, AlreadyExists:
             return False
         # Count from before the request. A candidate counts from when it sees the change, which is always later.
         self._renewed = sent

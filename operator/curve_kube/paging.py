@@ -3,8 +3,6 @@
 The API server limits only the number of objects in a page, and a tenant can make each object larger than 1 MiB.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Convert between numbers and the quantities in Kubernetes objects, such as "160Mi" and "200m"."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 

@@ -4,8 +4,6 @@ The present role and the request to change it are both part of the status. Tools
 a backup never write a status, so they can neither revert nor repeat a promotion.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field

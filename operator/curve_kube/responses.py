@@ -1,7 +1,5 @@
 """Read the API server's responses within a limit on their size, and turn its refusals into exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ Times are in milliseconds since 1970. A *manual* backup is one that `curve backu
 VolumeSnapshot, it has neither the record of its PVC nor the UID of the namespace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The client accepts only a `Selector`, and only this module creates one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NewType

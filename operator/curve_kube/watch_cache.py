@@ -1,10 +1,8 @@
 """Keep a summary of all Kubernetes objects of one kind in memory, by listing and then watching them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from curve_kube.client import KubeClient, decode_and_warn
 from curve_kube.objects.meta import KubeObject
@@ -13,9 +11,6 @@ from curve_kube.selectors import EVERYTHING, Selector
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.telemetry import logs
-
-K = TypeVar("K", bound=KubeObject)
-S = TypeVar("S")
 
 WATCH_SECONDS: Final = 10
 """The default duration of one watch request.
@@ -31,7 +26,7 @@ log = logs.get("curve_kube.watch_cache")
 
 
 @dataclass
-class _Contents(Generic[S]):
+class _Contents[S]:
     """The summaries as of one resource version, and the objects that could not be read. Both are keyed by UID."""
 
     version: str = ""
@@ -39,7 +34,7 @@ class _Contents(Generic[S]):
     unreadable: set[str] = field(default_factory=set)
 
 
-class WatchCache(Generic[K, S]):
+class WatchCache[K: KubeObject, S]:
     """A cache of what `summarize` returns for each object of a kind. The objects themselves are not kept.
 
     Args:

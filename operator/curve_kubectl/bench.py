@@ -4,8 +4,6 @@ A *job* is one I/O pattern, and its *depth* is the number of threads that run it
 pod. The `Collector` reads the cluster's metrics, from which `measure_disks` derives the load of each disk.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator

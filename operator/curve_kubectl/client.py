@@ -4,8 +4,6 @@ Objects are read and changed by the `KubeClient` of the daemons, through `kubect
 appear on a command line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import json
@@ -13,7 +11,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from curve_kube import selectors
 from curve_kube.client import KubeClient
@@ -38,9 +36,6 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.telemetry.logs import CLAIMED_USER_VARIABLE
-
-T = TypeVar("T")
-K = TypeVar("K", bound=KubeObject)
 
 DEFAULT_NAMESPACE = "curve-system"
 
@@ -75,7 +70,7 @@ class Kubectl:
             return self._namespace
         try:
             clusters = self.call(lambda kube: kube.list_all(CurveCluster, only_metadata=True))
-        except (NotFound, PermissionDenied):
+        except NotFound, PermissionDenied:
             return DEFAULT_NAMESPACE
         found = sorted({each.namespace for each in clusters})
         if len(found) > 1:
@@ -111,7 +106,7 @@ class Kubectl:
         if self._proxy.process is not None:
             self._proxy.process.stop()
 
-    def call(self, request: Callable[[KubeClient], Awaitable[T]]) -> T:
+    def call[T](self, request: Callable[[KubeClient], Awaitable[T]]) -> T:
         """Call a function with a client of the API, and wait for its result."""
         socket = self.start_proxy()
 
@@ -121,12 +116,12 @@ class Kubectl:
 
         return asyncio.run(connect_and_call())
 
-    def get(self, kind: type[K], name: str) -> K | None:
+    def get[K: KubeObject](self, kind: type[K], name: str) -> K | None:
         """Return an object, or None if it does not exist."""
         namespace = self.namespace
         return self.call(lambda kube: kube.get(kind, name, namespace))
 
-    def require(self, kind: type[K], name: str) -> K:
+    def require[K: KubeObject](self, kind: type[K], name: str) -> K:
         """Return an object that must exist."""
         namespace = self.namespace
         return self.call(lambda kube: kube.require(kind, name, namespace))
@@ -136,12 +131,14 @@ class Kubectl:
         namespace = self.namespace
         return self.call(lambda kube: kube.get_manifest(kind, name, namespace))
 
-    def list(self, kind: type[K], *, labels: Selector = EVERYTHING) -> builtins.list[K]:
+    def list[K: KubeObject](self, kind: type[K], *, labels: Selector = EVERYTHING) -> builtins.list[K]:
         """Return the objects of a kind. Raises MalformedObject, because commands act on what the objects lack."""
         namespace = self.namespace
         return self.call(lambda kube: kube.list_all(kind, namespace, labels=labels, strict=True))
 
-    def list_optional(self, kind: type[K], namespace: str, *, labels: Selector = EVERYTHING) -> builtins.list[K]:
+    def list_optional[K: KubeObject](
+        self, kind: type[K], namespace: str, *, labels: Selector = EVERYTHING
+    ) -> builtins.list[K]:
         """Return the objects of a kind whose CRD may be missing, in a namespace or in all for ""."""
         return self.call(lambda kube: kube.list_all(kind, namespace, labels=labels, strict=True, missing_ok=True))
 
@@ -230,7 +227,7 @@ class Kubectl:
         try:
             answer = self.call(lambda kube: kube.create(SelfSubjectReview, question))
         # By default every user may ask this. The name is only a hint, so the command also runs without it.
-        except (NotFound, PermissionDenied):
+        except NotFound, PermissionDenied:
             return ["curve"]
         user = from_manifest(SelfSubjectReview, answer).status.user_info.username
         return ["env", f"{CLAIMED_USER_VARIABLE}={user}", "curve"]

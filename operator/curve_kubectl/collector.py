@@ -1,7 +1,5 @@
 """Collect the state of a cluster from outside it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """`kubectl curve dashboard`: forward a local port to the dashboard and print a link that signs the user in."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Annotated

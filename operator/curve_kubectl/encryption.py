@@ -1,7 +1,5 @@
 """Find out whether volumes and StorageClasses encrypt, so that no command decrypts a PVC by accident."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

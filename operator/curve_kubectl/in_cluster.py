@@ -4,14 +4,12 @@ The dashboard starts `python -m curve_kubectl.in_cluster CURVE_NAMESPACE NAMESPA
 the PVCs, and is empty with `--all-namespaces`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import typer
 
@@ -23,7 +21,6 @@ from curve_storage.cli import exits
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.telemetry import logs
 
-T = TypeVar("T")
 _COMMAND_SECONDS = 300
 
 
@@ -33,7 +30,7 @@ class InClusterAccess(Kubectl):
     def in_namespace(self, namespace: str) -> Kubectl:
         return InClusterAccess(namespace=namespace)
 
-    def call(self, request: Callable[[KubeClient], Awaitable[T]]) -> T:
+    def call[T](self, request: Callable[[KubeClient], Awaitable[T]]) -> T:
         async def connect_and_call() -> T:
             async with connect(count_requests=False) as kube:
                 return await request(kube)

@@ -4,8 +4,6 @@ Each one first writes the new keyring to a file, so that the Secret never has th
 the pod, like other commands of `curve`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

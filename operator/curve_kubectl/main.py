@@ -5,8 +5,6 @@ In each command, `context.obj` is a `Kubectl` client for the namespace in which 
 *the proxy*.
 """
 
-from __future__ import annotations
-
 import difflib
 import signal
 import sys

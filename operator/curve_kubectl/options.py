@@ -1,7 +1,5 @@
 """The options that commands share. As with kubectl, those that choose the cluster may appear anywhere."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Check whether the nodes can run Curve, and suggest Helm values for them."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ The plugin sends this file's source to the pod, whose image may have another ver
 standard library. The arguments are the name of a function and its keyword arguments as JSON.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import mmap

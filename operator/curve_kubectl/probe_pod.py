@@ -1,7 +1,5 @@
 """Temporary pods in which the kubectl plugin inspects nodes and runs benchmarks, with the functions of `probe`."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import secrets

@@ -4,8 +4,6 @@ kubectl has the user's credentials, and its options can send them to any server 
 here therefore builds a whole command line, in which text from the cluster appears only as a validated name.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -1,7 +1,5 @@
 """Reach the API server and pods with the user's credentials, through a `kubectl proxy` process."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -5,8 +5,6 @@ describe a directory of a node or another driver's volume, or make a kubelet han
 from known fields, and all others are left out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

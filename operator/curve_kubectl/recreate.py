@@ -9,8 +9,6 @@ The API server cannot do both in one request. A PVC shows whether it has been ha
 finishes that.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -3,8 +3,6 @@
 The bundle reads no Secret or ConfigMap. This module covers credentials that were put elsewhere.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_operator import names

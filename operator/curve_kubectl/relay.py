@@ -1,7 +1,5 @@
 """Pass the output of a command in a pod on to the user, without letting the pod's node control the terminal."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

@@ -5,8 +5,6 @@ Each record is an annotation of a Lease in Curve's namespace, where no tenant ca
 not hold it, because the PVC may have none. `kubectl` is a client for Curve's namespace.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 

@@ -14,8 +14,6 @@ After a promotion or for a drill, the CSI driver gives the reserved data to the 
 *diverged* snapshot keeps writes that a failover has abandoned.
 """
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ the operator to restart it from a surviving member (see `curve_operator.etcd.res
 pod. The command keeps no state of its own, so it can be repeated after an interruption.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -9,8 +9,6 @@ that it is replacing, which `replaced_claims` keeps.
 being restored. `source.shared` tells the source of a shared PVC from that of a block PVC.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections import defaultdict

@@ -5,8 +5,6 @@ PVCs. Only a volume in the trash has a record of its PersistentVolume, so a rest
 the orphan, and refuses to use another source in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 

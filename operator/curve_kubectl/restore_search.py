@@ -4,8 +4,6 @@ A place that cannot be read fails the search, because it may have the newest dat
 and returns its JSON output. `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@ An administrator's credentials create the objects, and others may be able to wri
 labels. No stored text is therefore copied: each object is built from a fixed set of validated fields.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict

@@ -7,8 +7,6 @@ instead, so that any PVC of that name binds to it, even one that a controller ha
 `user` is a client for the namespace of the restored PVC.
 """
 
-from __future__ import annotations
-
 import time
 
 import msgspec

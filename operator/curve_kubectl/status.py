@@ -1,7 +1,5 @@
 """The summary that `kubectl curve status` shows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Gather the contents of a support bundle. Everything passes through the `Redactor`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The commands that the hook Jobs of the `curve` chart run: `curve-operator hook apply-crds|delete-cluster`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -9,13 +9,10 @@ A *migration* is a run of `kubectl curve migrate`, which replaces the Persistent
 belongs to one driver, and may name a *companion* class that schedules use for the claims of another driver.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import TypeVar
 
 import msgspec
 
@@ -45,8 +42,6 @@ from curve_operator.schedule_coverage import Candidate, OptOuts, assign_schedule
 from curve_storage.diagnosis import kube
 from curve_storage.diagnosis.samples import Target
 from curve_storage.system.network import join_address
-
-K = TypeVar("K", bound=KubeObject)
 
 _FIELDS: dict[type[KubeObject], str] = {
     PersistentVolumeClaim: "claims",
@@ -511,7 +506,7 @@ def _snapshot(item: VolumeSnapshot, classes: Mapping[str, kube.SnapshotClass]) -
     )
 
 
-def _of_kind(objects: Iterable[KubeObject], kind: type[K]) -> list[K]:
+def _of_kind[K: KubeObject](objects: Iterable[KubeObject], kind: type[K]) -> list[K]:
     """Return the objects of one kind."""
     return [each for each in objects if isinstance(each, kind)]
 

@@ -5,8 +5,6 @@ for the data of earlier clusters on a node. `curve-operator hook ...` runs a Hel
 `curve-operator dashboard ...` serves a cluster's web dashboard.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

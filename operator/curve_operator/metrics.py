@@ -1,7 +1,5 @@
 """The operator's Prometheus metrics."""
 
-from __future__ import annotations
-
 from curve_storage.telemetry import metrics
 
 RECONCILES = metrics.counter("curve_operator_rounds_total", "Reconciles run")

@@ -3,8 +3,6 @@
 All names are deterministic: the same resource always produces the same names.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

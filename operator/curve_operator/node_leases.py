@@ -1,7 +1,5 @@
 """Find the kubelets that have stopped renewing their Leases, before Kubernetes marks their nodes as not ready."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ there. The chart's admission policy refuses those, but old API servers lack it, 
 The spec of an own pod is the administrator's. Its status and its output are only as trustworthy as its node.
 """
 
-from __future__ import annotations
-
 from curve_kube.client import KubeClient
 from curve_kube.objects.pods import Pod
 from curve_kube.selectors import Selector

@@ -5,8 +5,6 @@ A tenant can create thousands of both, so a selector is evaluated once for all P
 A `Claim` is a PVC, and is passed with its labels. A schedule's `kind` says whether it makes snapshots or backups.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple

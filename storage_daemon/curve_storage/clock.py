@@ -1,7 +1,5 @@
 """Clock interfaces. Every component takes a `Clock`, so that tests and simulations can control time."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Protocol

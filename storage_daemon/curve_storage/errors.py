@@ -7,8 +7,6 @@ The codes and the field names `what`, `where` and `todo` are sent between proces
 and must not change.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 

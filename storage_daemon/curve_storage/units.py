@@ -1,7 +1,5 @@
 """Constants for byte sizes, the parsing of quantities such as "10Gi", and the formatting of sizes and times."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Final

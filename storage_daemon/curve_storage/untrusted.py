@@ -4,8 +4,6 @@ Tenants choose names, labels and messages, kubelets report the status of nodes a
 other writers. Each function here makes such text safe for one use. docs/development/style.md lists all uses.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from urllib.parse import quote

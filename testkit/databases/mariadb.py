@@ -1,7 +1,5 @@
 """Run a MariaDB server for a benchmark or a test. It listens only on a Unix socket and ignores the host's settings."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Find the programs of the host's PostgreSQL, and run a server."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator

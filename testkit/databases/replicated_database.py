@@ -1,7 +1,5 @@
 """Run PostgreSQL with its data and its log on two volumes, and replicate them, for a benchmark and a test."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The file system on which the databases run."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from pathlib import Path

@@ -6,8 +6,6 @@ A client sends one line and receives one line of JSON with the counts of failed 
 (see `faulty_device.Mode.parse`) or `failed`, which leaves the mode unchanged.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """A block device wrapper that delays or fails reads, writes and syncs, as configured at run time."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ The chunkserver sees the same failures as with a real disk: a writeback error th
 journal, or a full file system. After errors the disk is repaired as an administrator would do it: unmount, fsck, mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

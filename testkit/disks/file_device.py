@@ -3,8 +3,6 @@
 It provides neither replication nor fencing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

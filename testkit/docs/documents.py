@@ -1,7 +1,5 @@
 """Extract fenced code blocks and shell commands from the Markdown pages."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

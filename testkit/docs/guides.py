@@ -1,7 +1,5 @@
 """Run the commands of a how-to guide as they are written."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Combine the values of a Helm chart."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

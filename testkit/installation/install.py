@@ -1,7 +1,5 @@
 """Install Curve on the test cluster as a user would, from its Helm chart."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Run `kubectl curve` through the real kubectl."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A database that commits five times a second, and logs each acknowledged commit on the disk of its node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from testkit.installation.install import XFS_CLASS

@@ -1,7 +1,5 @@
 """The CPU and memory that a pod requests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Build and manage the PVCs and pods that use Curve in end-to-end tests."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

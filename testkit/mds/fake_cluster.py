@@ -1,7 +1,5 @@
 """An in-process MDS with its real tables and schedulers, fed by synthetic chunkserver heartbeats."""
 
-from __future__ import annotations
-
 import random
 import resource
 import time

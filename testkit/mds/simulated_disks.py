@@ -1,7 +1,5 @@
 """A real MDS with simulated disks that execute its orders and fill up as segments are written."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ Each run keeps its files in a `curve-bench-*` directory and holds a lock on it. 
 to a killed run. The next benchmark stops that run's playgrounds and marked processes before it starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Create file systems, mounts and a volume-backed object store on a playground, and read its daemons' metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -12,7 +10,6 @@ import urllib.request
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
@@ -27,7 +24,6 @@ from curve_storage.playground.processes import MARK, kill, spawn
 from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.units import BLOCK_SIZE
 
-T = TypeVar("T")
 TIMEOUT = 180.0
 
 
@@ -64,7 +60,7 @@ def read_metric(layout: PlaygroundLayout, daemon: str, name: str, **labels: str)
     return sum(each.value for each in samples if each.name == name and labels.items() <= each.labels.items())
 
 
-def on_cluster(layout: PlaygroundLayout, work: Callable[[Cluster], Awaitable[T]]) -> T:
+def on_cluster[T](layout: PlaygroundLayout, work: Callable[[Cluster], Awaitable[T]]) -> T:
     """Run `work` with a new connection to the cluster."""
 
     async def connected() -> T:

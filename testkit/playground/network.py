@@ -5,8 +5,6 @@ partition sets the bridge side of a veth pair down. One-way partitions and rando
 namespace. A slow link is a token bucket filter, because the kernel may lack netem.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Read the CPU time, context switches and memory of processes from /proc."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

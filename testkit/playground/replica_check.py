@@ -1,7 +1,5 @@
 """Check that all replicas of every chunk are identical by comparing their stored block checksums."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

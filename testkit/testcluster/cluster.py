@@ -1,7 +1,5 @@
 """Start, stop and access the test cluster. Tests and the command line both use `KubeCluster`."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Run external programs, and include the end of their output in the error when they fail."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Control a node of the running test cluster: power it on or off, partition it, or run commands in it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -117,7 +115,7 @@ class ClusterNode:
             try:
                 run([self._node.places.bin / "ctr", "--address", self.crictl_socket(), "version"], timeout=10)
                 return
-            except (CommandFailed, Unavailable):
+            except CommandFailed, Unavailable:
                 time.sleep(0.1)
         raise DeadlineExceeded(
             "containerd does not answer",

@@ -1,7 +1,5 @@
 """Install the Debian packages that the test cluster and the integration tests need."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

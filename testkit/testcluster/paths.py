@@ -5,8 +5,6 @@ state file and the control socket are host-wide, so that any checkout can tear t
 on the same host, give it another name in $CURVE_BOX_NAME.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Interpret the status of pods, to tell whether a cluster is making progress and why it is not ready."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Check the host's prerequisites before the test cluster is started."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Report the progress of long steps: as bars on a terminal, and otherwise as a line every ten seconds."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An S3 server outside the nodes of the test cluster, which outlives any installation of Curve."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from testkit.testcluster import tools

@@ -1,7 +1,5 @@
 """Install programs into the cache by name, each from its source: conda-forge, Debian or a Go module."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from itertools import chain
 from queue import SimpleQueue

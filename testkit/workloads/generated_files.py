@@ -1,7 +1,5 @@
 """Write many files directly into the database of a partition, which is much faster than creating them."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Both claims are written through the same mount, as on one node, and verified thr
 the store's size.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Replace a member of one copyset under steady writes, with real files, logs and connections in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

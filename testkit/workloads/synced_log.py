@@ -1,7 +1,5 @@
 """An append-only log that syncs every record, on a file system that the code of the CSI driver formats."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Add the samples of the present version (`make samples`), or check that none is missing."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """List the samples of all versions, and add those of the present one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.formats import clusters, control_protocol, declarations, kubernetes, messages, node_files, records

@@ -1,7 +1,5 @@
 """Samples of whole clusters. The real daemons write them in the simulator, and start from them there."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A sample of the control protocol between the volume host and its data processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """List the declared formats and the public names as lines. A later version may add lines, but must keep every line."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Save what a simulated cluster has stored, and put it into another one before that starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A sample of the state that the operator, the CSI drivers and the plugin keep in Kubernetes objects and labels."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Samples of what is sent over the network or stored outside the cluster's disks."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Samples of the files on a node that the samples of whole clusters do not cover."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Find the definitions in the product's code whose formats are frozen."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

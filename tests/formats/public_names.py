@@ -11,8 +11,6 @@ Each line starts with the kind of the name:
 The class names only group the lines. They are not public.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

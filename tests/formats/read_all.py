@@ -1,7 +1,5 @@
 """Read the samples of all versions' formats in the emulated arm64 machine, where pytest would start slowly."""
 
-from __future__ import annotations
-
 from tests.formats import catalog, product, records
 
 

@@ -4,8 +4,6 @@ Each struct has two samples, one with a value in every field and one with only t
 defaults. A sample is a line with the name of the struct, its MessagePack encoding in Base64, and its meaning as JSON.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The base class of the samples that are archives."""
 
-from __future__ import annotations
-
 import tarfile
 import tempfile
 from abc import ABC, abstractmethod

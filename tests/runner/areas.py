@@ -1,7 +1,5 @@
 """The areas of `make test AREA=NAME`. Every test file belongs to at least one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.runner.tiers import NOT_SLOW, ROOT, TWO_TESTS, Stage

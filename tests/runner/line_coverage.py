@@ -3,8 +3,6 @@
 The parts must have run on the same commit.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import sys

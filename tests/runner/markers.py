@@ -1,7 +1,5 @@
 """Apply the markers that decide whether a test runs: `quick` by the rule in `tiers`, and `root`."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

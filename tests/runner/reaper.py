@@ -5,8 +5,6 @@ PR_SET_PDEATHSIG, which fires when the starting thread ends, and misses daemons 
 pytest process therefore puts a random mark into the environment that its descendants inherit, and starts a reaper.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -3,8 +3,6 @@
 The decision uses the types of the exceptions. As a pytest plugin, this module records them in the JUnit report.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

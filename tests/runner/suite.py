@@ -3,8 +3,6 @@
 The reports of the stages are written to build/test-STAGE.xml, and the coverage data of the parts to build/coverage.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -83,7 +81,7 @@ def finish(process: subprocess.Popen[bytes], what: str, limit: float) -> int:
         print(f"{what}: not done after {limit:.0f} s", flush=True)
         end(process)
         return 124
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         end(process)
         raise
 

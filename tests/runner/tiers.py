@@ -5,8 +5,6 @@ with the marker `quick`. The other tiers have the rest. The marker `slow` keeps 
 full run ignores these markers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import chain

@@ -8,8 +8,6 @@ Only Python's clocks and asyncio's own event loop are affected. Do not use the m
 process, a sleeping thread, or a timer of gRPC, the S3 client or the kernel: its own timeouts would expire first.
 """
 
-from __future__ import annotations
-
 import selectors
 import threading
 import time

@@ -6,8 +6,6 @@ with both, the first limit reached applies. The same base and kinds, in any orde
 is printed with its last 100 events and the command that reproduces it. The exit status is 1 if a seed failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The simulations that can be run from a seed, by name. Each raises on failure, with a `trace` if it has one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

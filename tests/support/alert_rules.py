@@ -1,7 +1,5 @@
 """Read the shipped alert rules, and speed them up for tests."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

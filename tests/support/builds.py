@@ -8,8 +8,6 @@ current code, so that each build can catch the other's exceptions. Its protobuf 
 pool, so the two builds can exchange bytes but not message objects.
 """
 
-from __future__ import annotations
-
 import importlib.abc
 import importlib.machinery
 import importlib.util

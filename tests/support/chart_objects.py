@@ -1,7 +1,5 @@
 """Render the Helm charts into Kubernetes objects."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test cases that set every chart value to a non-default, and a way to render many cases in one Helm run."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

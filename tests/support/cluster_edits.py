@@ -4,8 +4,6 @@ Each change is either rejected by the API server or safe. A unit test checks tha
 integration test checks the entries against a real API server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

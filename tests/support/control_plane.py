@@ -1,7 +1,5 @@
 """A Kubernetes control plane without nodes: etcd, the API server and controllers on loopback, plus fake kubelets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

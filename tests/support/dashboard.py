@@ -1,7 +1,5 @@
 """The state of a cluster with two tenants, and a dashboard environment that a test controls."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Run a real etcd cluster on loopback for tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -114,7 +112,7 @@ class EtcdCluster:
                     with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=2) as reply:
                         if b'"true"' in reply.read():
                             break
-                except (OSError, urllib.error.URLError):
+                except OSError, urllib.error.URLError:
                     pass
                 process = self._processes[member]
                 if process is not None and process.poll() is not None:
@@ -137,7 +135,7 @@ class EtcdCluster:
                 try:
                     with urllib.request.urlopen(urllib.request.Request(url, b"{}"), timeout=5) as reply:
                         status = json.load(reply)
-                except (OSError, urllib.error.URLError):
+                except OSError, urllib.error.URLError:
                     continue
                 if status.get("leader", "0") == status["header"]["member_id"]:
                     return member

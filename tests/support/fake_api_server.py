@@ -1,7 +1,5 @@
 """An API server in memory, which a KubeClient uses as its connection."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 The operator is real. It runs in the test process or as a subprocess, and talks to the fake MDS over gRPC with TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

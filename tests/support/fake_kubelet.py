@@ -3,8 +3,6 @@
 Paths inside a pod are mapped to test directories, and each pod gets its own address in 127.0.0.0/8.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os
@@ -216,5 +214,5 @@ class FakeKubelet:
         try:
             async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout(total=5)) as answer:
                 return answer.status == 200
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False

@@ -6,8 +6,6 @@ While the directory contains a file named `unreachable`, writes hang as they do 
 A file named `properties` holds the properties of all volumes as JSON. The process writes its zone, if any, to `zone`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

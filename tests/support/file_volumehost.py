@@ -1,7 +1,5 @@
 """`curve-volumehost` with data processes that serve local files. Start it in `file_volume_process.environment`."""
 
-from __future__ import annotations
-
 from curve_storage.volumehost import host
 from curve_storage.volumehost.main import main
 from tests.support.file_volume_process import PROGRAM

@@ -1,7 +1,5 @@
 """Reconcile a CurveFilesystem without Kubernetes, feeding each plan's actions into the next observed state."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Encode frames of the data protocol, for tests that write to a socket themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from crc32c import crc32c

@@ -1,7 +1,5 @@
 """A Helm release that consists of PVCs, with the labels that `helm create` gives to every object."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fill the text fields of Kubernetes objects with a hostile value, wherever the API server accepts it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

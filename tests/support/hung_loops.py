@@ -1,7 +1,5 @@
 """Let time pass for the background loops, so that a test need not wait until one counts as hung."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Connections that a hostile client opens and never uses."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The plugin's `Kubectl`, extended so that a test can read objects of any kind as plain JSON."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

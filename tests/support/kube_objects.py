@@ -1,7 +1,5 @@
 """Convert between the manifests that tests write and the structs that Curve reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_kube.client import KubeClient

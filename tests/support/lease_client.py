@@ -1,7 +1,5 @@
 """A write-behind client connected to the real metaserver logic through a link that tests can pause or break."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import stat

@@ -1,7 +1,5 @@
 """Run the containers of database pods in Linux namespaces, with this machine's programs instead of an image."""
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Count how much work happens in each iteration of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

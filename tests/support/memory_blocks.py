@@ -1,7 +1,5 @@
 """An in-memory block volume for testing the object server's volume backend."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A backup store in memory that can fail, lie and refuse requests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

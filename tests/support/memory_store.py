@@ -1,7 +1,5 @@
 """An in-memory `Store` for the MDS. It passes the same tests as `EtcdStore`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping
 
 from curve_storage.errors import NotLeader

@@ -1,7 +1,5 @@
 """Generate one of every kind of pod that the operator creates, for tests of pod permissions and policies."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any

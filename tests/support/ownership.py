@@ -4,8 +4,6 @@ Each block holds a stamp: the round in which its writer acquired the volume, and
 after its round, as a node does that has not noticed a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import struct

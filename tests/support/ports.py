@@ -1,7 +1,5 @@
 """Choose TCP ports for servers that tests start, stop and restart."""
 
-from __future__ import annotations
-
 import random
 import socket
 

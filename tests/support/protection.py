@@ -1,7 +1,5 @@
 """The states of clusters whose claims have snapshots, backups, schedules and standby copies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_storage.diagnosis import kube, model

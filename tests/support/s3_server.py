@@ -1,7 +1,5 @@
 """Run real S3 servers."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers for testing Kubernetes clients against a local server."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

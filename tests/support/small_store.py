@@ -1,7 +1,5 @@
 """Create a small object store on an in-memory volume, and check its space accounting."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Build properties of a volume in which every field is set, so that tests cover a new field without a change."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import inspect
 

@@ -1,7 +1,5 @@
 """Moments that recur are the same for all processes of a machine."""
 
-from __future__ import annotations
-
 import runpy
 import time
 

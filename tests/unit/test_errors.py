@@ -1,7 +1,5 @@
 """Test how the code of a received error is mapped to its class."""
 
-from __future__ import annotations
-
 from curve_storage import errors
 
 

@@ -1,7 +1,5 @@
 """Tests for the script behind `make setup`."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

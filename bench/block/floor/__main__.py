@@ -5,8 +5,6 @@ It counts the process that serves the device and the three replicas, but not fio
 `make bench NAME=floor` runs this with the compiled build of Curve, which is what the image contains.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

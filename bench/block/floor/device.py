@@ -1,7 +1,5 @@
 """Run the Python or the C replicator behind a loop device. Requires root."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -43,8 +41,10 @@ def compile_c(directory: Path) -> list[str]:
     source = str(Path(__file__).with_name("replicator.c"))
     needs = "needs an x86-64 machine, cc and OpenSSL's headers (on Debian, the packages gcc and libssl-dev)"
     try:
-        subprocess.run(["cc", "-std=gnu23", "-O2", "-Wall", "-msse4.2", source, "-o", program, "-lssl", "-lcrypto"], check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
+        subprocess.run(
+            ["cc", "-std=gnu23", "-O2", "-Wall", "-msse4.2", source, "-o", program, "-lssl", "-lcrypto"], check=True
+        )
+    except FileNotFoundError, subprocess.CalledProcessError:
         sys.exit(f"bench: cannot compile {source}, which {needs}")
     return [program]
 

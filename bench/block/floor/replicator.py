@@ -10,8 +10,6 @@ A message is a *batch* of either reads or writes: a header, the requests, and th
 number of batches that it has stored. The code uses tuples and few calls on purpose, because its cost is the result.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

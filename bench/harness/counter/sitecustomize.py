@@ -4,13 +4,10 @@ Python imports this module at startup if its directory is on PYTHONPATH. A signa
 ends it. The process answers each signal by writing the file PID.json: first `null`, and then the counts.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os
 import signal
-import sys
 import threading
 from collections import Counter
 from pathlib import Path

@@ -3,8 +3,6 @@
 If Kubernetes has lost its state and Curve's disks were adopted, the volumes are alive but have no PersistentVolumes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import defaultdict

@@ -7,8 +7,6 @@ A PVC never gets an older backup or an empty volume because something is wrong w
 the cause is removed, or until RESTORE_FROM says what it should get.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 
@@ -82,7 +80,7 @@ class _StoredClaim(msgspec.Struct):
 def _parse_volume_mode(manifest: str) -> str:
     try:
         return msgspec.json.decode(manifest, type=_StoredClaim).spec.volume_mode
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return ""
 
 

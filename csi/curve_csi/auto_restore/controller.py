@@ -5,8 +5,6 @@ The chosen backup is recorded before anything is created. A repeated call then c
 bucket or the setting has changed.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

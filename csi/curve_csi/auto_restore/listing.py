@@ -1,7 +1,5 @@
 """Read the catalog of a former cluster's backups from the snapshotclone service."""
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_csi.auto_restore.catalog import FOR_EMPTY_VOLUME, Catalog, FormerCluster

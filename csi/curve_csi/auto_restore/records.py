@@ -5,8 +5,6 @@ Curve's namespace, with one Lease for each PVC name. The controller may write Le
 write ConfigMaps would let it change the configuration of the daemons.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

@@ -4,8 +4,6 @@ The MDS (metadata service) knows a volume by a number and a path, and Kubernetes
 converts between them.
 """
 
-from __future__ import annotations
-
 import math
 
 from curve_csi.block import volume_id

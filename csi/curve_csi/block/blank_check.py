@@ -16,8 +16,6 @@ The marker lists the size of the device at each attempt, because the volume may 
 that mkfs writes depend on the size. This module provides the individual tests, and `filesystem.probe` combines them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The volume capabilities that the block driver supports, and the service capabilities that it advertises."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_csi.proto import csi_pb2 as csi

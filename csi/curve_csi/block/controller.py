@@ -10,8 +10,6 @@ A *shared* volume is a raw block volume that is attached to several nodes. Its *
 the one writer: automatically by writing, or by an explicit request of its pod.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

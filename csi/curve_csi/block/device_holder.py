@@ -5,8 +5,6 @@ then gave that number to another volume, the pod could use that volume. The kern
 descriptor is closed. The kubelet also holds one, but the CSI specification does not promise that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import NamedTuple

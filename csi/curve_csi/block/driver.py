@@ -4,8 +4,6 @@ The CSI process calls the factories in `SERVICES`. `trim_gate` keeps fstrim away
 unmounted, and `topology` means that the nodes report CSI topology segments.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

@@ -7,8 +7,6 @@ to format the device again. The marker of an offline resize is RESIZE_MARKER, an
 A *signature* is the magic number by which blkid recognizes a file system, a partition table or similar content.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 import tempfile

@@ -1,7 +1,5 @@
 """Parse a volume's IOPS and bandwidth limits from a StorageClass or a VolumeAttributesClass."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Calculate the number of volumes that the scheduler may place on a node."""
 
-from __future__ import annotations
-
 from curve_storage.units import MiB
 
 VOLUME_MEMORY = 96 * MiB

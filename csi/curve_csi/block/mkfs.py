@@ -5,8 +5,6 @@ it afterwards. A device that still has it may be formatted again if all its othe
 `blank_check`).
 """
 
-from __future__ import annotations
-
 import errno
 import getopt
 import os

@@ -12,8 +12,6 @@ MDS. It includes the *epoch*, a number that the MDS raises to fence the previous
 block device open, so that a pod cannot free its number and then reach another volume that gets that number.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

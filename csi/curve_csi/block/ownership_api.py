@@ -13,8 +13,6 @@ A shared volume is attached to several nodes, but the storage accepts the writes
 the volume makes this node the owner and fences the previous one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json
@@ -172,7 +170,7 @@ def _claimed_pod(token: str) -> str:
     try:
         claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
         return str(claims["kubernetes.io"]["pod"]["uid"])
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return ""
 
 

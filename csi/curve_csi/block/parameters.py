@@ -1,7 +1,5 @@
 """Parse and validate the parameters of the block driver's classes. Unknown keys are rejected."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field

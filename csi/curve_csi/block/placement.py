@@ -7,8 +7,6 @@ A local pool keeps the only copy of each volume on the disks of one node. The MD
 name that includes the node (see `model.pool_names`). A copyset is a Raft group that stores a part of a pool.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from curve_csi.block.capabilities import SHARED_MODES

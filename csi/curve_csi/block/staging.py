@@ -12,8 +12,6 @@ mount in other mount namespaces, which would keep the device busy. An error is *
 kubelet that the call has left nothing behind to clean up.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path

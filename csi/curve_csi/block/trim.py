@@ -7,8 +7,6 @@ A volume is trimmed in ranges with a pause between them. The offset is saved aft
 or a restart interrupts continues from there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

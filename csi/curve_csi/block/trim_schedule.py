@@ -5,8 +5,6 @@ the period differs from that of its last trim. All nodes agree on the periods, s
 keep postponing a trim. A jump of the clock, in either direction, causes at most one extra trim.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

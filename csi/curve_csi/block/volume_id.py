@@ -4,8 +4,6 @@ An ID has the form `1.<cluster>.<pool>.<volume number in hex>`, and at most 128 
 requires. The path is `/csi/<name>`, where a request name that is not a DNS-like label is replaced by its hash.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

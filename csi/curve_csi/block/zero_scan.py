@@ -8,8 +8,6 @@ because there can be more ranges than fit on a command line. It prints `zeros`, 
 piece, or `OFFSET: REASON` for the first unreadable one.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -5,8 +5,6 @@ bytes and files. A manually created PersistentVolume can also name a whole file 
 names no cluster, so an empty `VolumeId.cluster` marks a volume that the driver did not create.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

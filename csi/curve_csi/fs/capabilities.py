@@ -1,7 +1,5 @@
 """The volume capabilities that the file system driver supports, and the service capabilities that it advertises."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

@@ -5,8 +5,6 @@ A *volume* here is the quota directory of a shared PVC. Any number of nodes can 
 Several methods call `FilesystemBackend.size` only because it raises NotFound for a missing volume.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, NoReturn

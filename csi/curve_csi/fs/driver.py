@@ -1,7 +1,5 @@
 """Assemble the controller and node services of the file system driver."""
 
-from __future__ import annotations
-
 from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.fs.controller import ControllerService
 from curve_csi.fs.mount_access import MountAccessPublisher

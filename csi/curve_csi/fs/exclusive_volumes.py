@@ -11,8 +11,6 @@ is the path through which both are done. The access is released once the volume 
 A release waits for the cluster, so it runs in the background, and a pod can always terminate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -9,8 +9,6 @@ This is a separate program because a call on a mount can block in the kernel. It
 it starts quickly.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

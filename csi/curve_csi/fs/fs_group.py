@@ -7,8 +7,6 @@ The program runs as root while other pods may modify the tree, so it works on de
 links. It imports only the standard library, so it starts quickly.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -7,8 +7,6 @@ Every controller replica does this independently. A replica with stale data must
 granted, so access is revoked only after two consecutive checks have found no reason for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
@@ -77,7 +75,7 @@ def summarize_volume(volume: PersistentVolume, driver: str) -> SharedClaim | Non
         return None
     try:
         return SharedClaim(Claim(claim.namespace, claim.name), volume_id.parse(volume.handle).filesystem)
-    except (NotFound, InvalidArgument):
+    except NotFound, InvalidArgument:
         return None
 
 

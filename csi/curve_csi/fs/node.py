@@ -4,8 +4,6 @@ A *volume* here is the directory of a shared PVC, or a whole file system. The no
 system, from which all pods get their bind mounts. The service keeps no state, and has no staging step.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

@@ -8,8 +8,6 @@ process flushes its writes and exits.
 This module accesses files on a mount only through subprocesses with a timeout, and removes only empty directories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """Parse and validate the StorageClass parameters of the file system driver. Unknown keys are rejected."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The driver creates IDs of the form `1.<cluster>/<file system>/<directory>`. A ma
 `/<file system>` or `/<file system>/<path of a directory>`, and the driver never deletes such a volume.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

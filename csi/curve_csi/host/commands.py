@@ -1,7 +1,5 @@
 """Run system commands from the event loop, with a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

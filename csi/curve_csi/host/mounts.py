@@ -1,7 +1,5 @@
 """Mount, bind and unmount operations of the node services, and queries of the mount table."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

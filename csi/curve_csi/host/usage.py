@@ -1,7 +1,5 @@
 """Read the byte and inode usage of a mount in a subprocess, so that a hung mount never blocks the plugin."""
 
-from __future__ import annotations
-
 from curve_csi.host.commands import run
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import Internal

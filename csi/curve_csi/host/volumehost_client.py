@@ -3,11 +3,8 @@
 The volume host is the daemon that serves the node's block devices and file system mounts. It outlives this plugin.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from grpc import aio
 
@@ -20,8 +17,6 @@ from curve_storage.rpc.errors import from_rpc_error
 ATTACH_TIMEOUT = 60.0
 QUERY_TIMEOUT = 20.0
 RETRY_INTERVAL = 0.2
-
-ReplyT = TypeVar("ReplyT")
 
 
 class VolumeHostClient:
@@ -39,7 +34,7 @@ class VolumeHostClient:
     async def close(self) -> None:
         await self._channel.close()
 
-    async def _call(self, method: Callable[..., Awaitable[ReplyT]], request: object, deadline: float) -> ReplyT:
+    async def _call[ReplyT](self, method: Callable[..., Awaitable[ReplyT]], request: object, deadline: float) -> ReplyT:
         loop = asyncio.get_running_loop()
         end = loop.time() + deadline
         while True:

@@ -4,8 +4,6 @@ Kubernetes deletes a PVC before it asks the driver to delete the volume. The dri
 PersistentVolume and stores it with the volume in the trash, from which `kubectl curve restore` creates the PVC again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

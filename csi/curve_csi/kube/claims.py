@@ -1,7 +1,5 @@
 """Find the PVC for which a volume is created."""
 
-from __future__ import annotations
-
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.spec.labels import claim_labels
 from curve_kube.client import KubeClient

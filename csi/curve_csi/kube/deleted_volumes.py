@@ -1,7 +1,5 @@
 """Record the PersistentVolume of a volume before it goes to the trash, so that its PVC can be restored."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping
 

@@ -5,8 +5,6 @@ the node. The volume host reads the node's stored files (see `client.node_certif
 process or Kubernetes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Callable
@@ -51,7 +49,7 @@ def find_certificate_problem(cert: bytes, key: bytes, ca_bundle: bytes, holder: 
         certificate = x509.load_pem_x509_certificate(cert)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         fits = serialization.load_pem_private_key(key, None).public_key() == certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm, x509.ExtensionNotFound, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.ExtensionNotFound, x509.InvalidVersion:
         return "the certificate cannot be read" if cert else "there is no certificate"
     if not fits:
         return "the private key does not match the certificate"
@@ -88,7 +86,7 @@ def _valid_from(cert: bytes) -> datetime:
 def _is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Look up nodes and their labels, either in Kubernetes or in a fixed list."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ The node reports such a volume to the MDS. Once its pods are gone, the next pod 
 device (see `curve_csi.block.node`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_csi.recovery import pod_policy

@@ -3,8 +3,6 @@
 CreateVolume sets the same labels. This covers volumes that are older, were provisioned manually or were bound again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Mapping

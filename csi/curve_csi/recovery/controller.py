@@ -15,8 +15,6 @@ is the number of seconds without heartbeats after which a node can be declared l
 *inventory* is the MDS's list of the volumes and mounts of each node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ that uses an unopened volume, or a file system that its node no longer has mount
 has a pod from before a rescue of its file system, even if the node has mounted that again for another pod.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from curve_csi.block.controller import EPOCH

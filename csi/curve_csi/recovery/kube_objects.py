@@ -5,8 +5,6 @@
 empty fields.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Collection, Mapping

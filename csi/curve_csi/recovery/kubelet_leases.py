@@ -5,8 +5,6 @@ its own monotonic clock. No wall-clock times are compared, and an outage of the 
 kubelet. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -25,8 +25,6 @@ MDS's list. Each step drops from the plan whatever it has failed for, so that th
 the next attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from pathlib import Path

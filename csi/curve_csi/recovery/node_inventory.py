@@ -1,7 +1,5 @@
 """Fetch from the MDS which volumes and mounts each node holds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_csi.block import volume_id

@@ -4,8 +4,6 @@ A *handle* is the CSI volume handle by which a PersistentVolume names its volume
 nodes with their attached volumes. A volume's *epoch* is the number with which its earlier writers are fenced.
 """
 
-from __future__ import annotations
-
 from curve_csi.recovery import node_inventory
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_storage.client.cluster import Cluster

@@ -13,8 +13,6 @@ A *dead mount* is one that was fenced or released while its pod went on running,
 *broken volume* is one whose file system has failed. Both are repaired by deleting the pods, which mounts them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

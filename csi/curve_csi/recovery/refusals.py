@@ -11,8 +11,6 @@ module reacts in two ways:
   cannot be moved, ignores a node whose mounts still respond, and can be disabled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime

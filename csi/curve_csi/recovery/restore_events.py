@@ -7,8 +7,6 @@ A volume's `restore.task` is the ID of the snapshotclone task that copies the da
 `restore.problem` says why the task is waiting.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from curve_csi.block import volume_id

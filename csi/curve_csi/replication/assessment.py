@@ -4,8 +4,6 @@ A replication copies the PVCs of a namespace from a primary site to a standby. T
 empty or outdated volume in place of its data. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from curve_csi.replication.bound_claims import assess_bound
 from curve_csi.replication.claim_case import ClaimCase, Standing
 from curve_csi.replication.claims import (

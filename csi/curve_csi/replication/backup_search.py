@@ -10,8 +10,6 @@ An *entry* is the status of one PVC, which is Bound once it has its data. `befor
 *round* of the controller wrote, and `site` is the snapshotclone service's record of the replication.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -14,8 +14,6 @@ A user can *exempt* a PVC from the replication with an annotation. `case.standin
 the first round of a new resource, as in a rebuilt Kubernetes cluster, and JUST_PROMOTED the first after a promotion.
 """
 
-from __future__ import annotations
-
 from curve_csi.replication.claim_case import ClaimCase, Standing
 from curve_csi.replication.claims import (
     OPT_OUT,

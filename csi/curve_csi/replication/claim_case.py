@@ -4,8 +4,6 @@ A replication copies PVCs from a primary site to a standby. Its status has an *e
 every *round*. The *source* of a PVC is the volume or directory that the primary replicates under its name.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

@@ -4,8 +4,6 @@ A replication copies the PVCs of a namespace from a primary site to a standby. A
 volume, and a shared PVC as backups of its directory. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -141,7 +139,7 @@ def check_volume_mode(claim: PersistentVolumeClaim, manifest: str) -> str:
         return ""
     try:
         at_primary = msgspec.json.decode(manifest, type=_StoredClaim)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return "its volumeMode cannot be checked, because the primary has sent no valid description of the PVC"
     mode = claim.spec.volume_mode
     return "" if mode == at_primary.spec.volume_mode else f"its volumeMode is {mode}, unlike at the primary"

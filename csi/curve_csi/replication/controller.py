@@ -11,8 +11,6 @@ A *drill* starts an application on copies of the standby's data in another names
 driver may use one Curve cluster, so each labels what it creates, and sweeps only what has its own label.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Mapping

@@ -9,8 +9,6 @@ An entry (`ClaimStatus`) exists even if its PVC does not. Its `manifest` has the
 shared PVC has `shared`, and only a block PVC has `volume`, a CSI volume ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from pydantic import TypeAdapter, ValidationError

@@ -17,8 +17,6 @@ possibly `backup` for a shared one. An *installation* is one deployment of the C
 same Curve cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -10,8 +10,6 @@ by giving copies of that data to the PVCs of another namespace. A drill has entr
 that have been made already.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 
@@ -81,8 +79,8 @@ class Guard:
                 if request.HasField("volume_content_source"):
                     response.volume.content_source.CopyFrom(request.volume_content_source)
                 return response
-        response = await self._inner.CreateVolume(request, context)
-        return response
+        created: csi.CreateVolumeResponse = await self._inner.CreateVolume(request, context)
+        return created
 
     async def _provide(self, request: csi.CreateVolumeRequest, entry: ClaimStatus, *, is_drill: bool) -> csi.Volume:
         """Return a volume with the data of `entry`."""

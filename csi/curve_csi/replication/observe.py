@@ -12,12 +12,9 @@ If either is empty, as after a loss of the service's etcd, the value in `before`
 copies that this site has kept of volumes that have left the replication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
@@ -33,8 +30,6 @@ from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, split_po
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
-
-K = TypeVar("K", bound=KubeObject)
 
 
 class Observer:
@@ -101,6 +96,6 @@ class Observer:
         # A volume gets this label when it is given to a PVC.
         return replace(copy, persistent_volume=persistent_volume, had_claim=PERSISTENT_VOLUME_LABEL in labels)
 
-    async def _list_by_name(self, kind: type[K], namespace: str = "") -> dict[str, K]:
+    async def _list_by_name[K: KubeObject](self, kind: type[K], namespace: str = "") -> dict[str, K]:
         # The list is strict, because a PVC that seems to be unbound can leave the replication.
         return {each.name: each async for each in self._kube.list(kind, namespace, strict=True)}

@@ -15,8 +15,6 @@ backup `entry.backup`. The PVC is in one of these states:
     Unsupported  It cannot be replicated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from curve_csi.block import volume_id

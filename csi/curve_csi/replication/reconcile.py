@@ -11,8 +11,6 @@ A *request* is a promotion, a demotion or a failover drill that a user has put i
 takes several rounds to become Done or Failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 

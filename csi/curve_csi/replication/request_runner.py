@@ -8,8 +8,6 @@ A *drill* makes test copies of the standby's PVCs in another namespace, and chan
 returns the quota directory of a shared PVC that can be backed up, and "" for any other PVC.
 """
 
-from __future__ import annotations
-
 from curve_csi.block.backend import BlockBackend
 from curve_csi.replication import description, requests
 from curve_csi.replication.claims import Observed

@@ -14,8 +14,6 @@ A PVC is Bound if it has the replicated data, in Conflict if it has other data, 
 and Releasing while its deletion is unfinished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal
 

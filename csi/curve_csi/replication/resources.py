@@ -5,8 +5,6 @@ snapshotclone service, which copies the volumes. A *drill clone* is a copy of a 
 tests a failover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime

@@ -14,8 +14,6 @@ primary), NEW_PRIMARY (a primary whose resource is new, so earlier rounds are un
 primary, but it is being demoted, or the other site has been promoted since).
 """
 
-from __future__ import annotations
-
 from curve_csi.replication.claim_case import ClaimCase, Standing
 from curve_csi.replication.claims import (
     OPT_OUT,

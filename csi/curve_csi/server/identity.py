@@ -1,7 +1,5 @@
 """The CSI identity service, which reports the driver's name, capabilities and readiness."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A gRPC interceptor that logs every CSI call without its secrets, and maps errors to CSI status codes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from time import perf_counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Allow one operation per volume at a time. A second one fails with ABORTED, as the CSI specification advises."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

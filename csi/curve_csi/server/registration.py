@@ -4,8 +4,6 @@ The plugin serves pluginregistration.Registration on `<directory>/<driver>-reg.s
 watches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -14,8 +14,6 @@ in external-resizer, external-attacher, external-provisioner and pkg/volume/csi 
   retried until its pods have terminated.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import (
     AlreadyExists,
     ConfigError,

@@ -9,8 +9,6 @@ call asks for, so such a call fails instead of concluding that the backup does n
 The *sidecar* is the external-snapshotter, which repeats CreateSnapshot until the backup is ready.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 

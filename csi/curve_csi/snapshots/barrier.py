@@ -8,8 +8,6 @@ which sends the requests. A request that finds its set incomplete waits briefly 
 member. A set can therefore be larger than the number of requests that are in progress at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextlib import suppress

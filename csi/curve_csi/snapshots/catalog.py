@@ -4,8 +4,6 @@ A *local* snapshot is an ordinary one, stored in the cluster with its source. Bo
 `Backups.shared` is true in the one for shared PVCs, and each refuses the volumes of the other.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Protocol
 

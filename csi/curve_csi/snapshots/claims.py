@@ -5,8 +5,6 @@ repeats the CreateSnapshot request until that is ready. The request identifies t
 does not identify the PVC, so this module reads both from Kubernetes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A backup is `backup.<name>` if a driver made it. Any backup is also `backup-id.<
 a backup outlives its cluster. Each driver has its own format for local snapshots.
 """
 
-from __future__ import annotations
-
 from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name, require
 from curve_storage.errors import NotFound
 

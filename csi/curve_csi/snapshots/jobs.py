@@ -1,7 +1,5 @@
 """Run work that takes longer than a CSI call may. The sidecar repeats its call until it gets the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

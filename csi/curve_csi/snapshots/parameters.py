@@ -1,7 +1,5 @@
 """Validate the parameters of VolumeSnapshotClasses and VolumeGroupSnapshotClasses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from curve_csi.spec.validation import RESERVED_PREFIX

@@ -1,7 +1,5 @@
 """The steps that both drivers take to create a volume from a snapshot, a backup or another volume."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Convert a CSI capacity range into a volume size."""
 
-from __future__ import annotations
-
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import InvalidArgument, OutOfRange
 from curve_storage.units import GiB, MiB, format_size

@@ -1,7 +1,5 @@
 """Translate cluster and attachment status into the CSI messages VolumeCondition and VolumeHealth."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from curve_csi.proto import csi_pb2 as csi

@@ -1,7 +1,5 @@
 """The labels with which both drivers mark the volumes, snapshots and backups that they create."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from curve_csi.spec.validation import RESERVED_PREFIX

@@ -3,8 +3,6 @@
 Without this, the error would say that a volume or snapshot does not exist although it does.
 """
 
-from __future__ import annotations
-
 import re
 
 from curve_csi.spec.validation import MAX_ID_LENGTH

@@ -5,8 +5,6 @@ A node with a zone label also reports its zone. It reports its name only if the 
 provisioner's requests and capacity objects then grow with the number of nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from curve_storage.model.pool_names import short_node_name

@@ -1,7 +1,5 @@
 """Validate the request fields that both drivers share: required fields, volume names and page tokens."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The kinds that control access: requests for certificates, reviews of tokens and permissions, and admission."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import field

@@ -1,7 +1,5 @@
 """Find the struct of a kind by the names that a manifest uses for it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

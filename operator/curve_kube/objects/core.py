@@ -1,7 +1,5 @@
 """Nodes, namespaces, Secrets, ConfigMaps, Services, NetworkPolicies, quotas, events and Leases."""
 
-from __future__ import annotations
-
 import base64
 from typing import ClassVar, Final
 

@@ -1,7 +1,5 @@
 """Curve's own kinds, and the CustomResourceDefinitions that install them."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 import msgspec

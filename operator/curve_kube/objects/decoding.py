@@ -1,20 +1,15 @@
 """Decode the API server's JSON into structs, so that one odd object does not affect the others."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from curve_kube.objects.meta import KubeObject, ObjectMeta
 from curve_storage.errors import CurveError, Unavailable
-
-T = TypeVar("T")
-K = TypeVar("K", bound=KubeObject)
 
 _MAX_DEPTH: Final = 100
 """The depth at which JSON is cut off if it is nested too deeply for Python. Curve reads nothing that deep."""
@@ -30,19 +25,19 @@ class MalformedObject(CurveError):
     """A field of a Kubernetes object does not have the type that Curve expects."""
 
 
-def decode(body: bytes, shape: type[T]) -> T:
+def decode[T](body: bytes, shape: type[T]) -> T:
     """Call `msgspec.json.decode` in a way that is safe in several threads."""
     with _MSGSPEC_LOCK:
         return msgspec.json.decode(body, type=shape)
 
 
-def convert(document: object, shape: type[T]) -> T:
+def convert[T](document: object, shape: type[T]) -> T:
     """Call `msgspec.convert` in a way that is safe in several threads."""
     with _MSGSPEC_LOCK:
         return msgspec.convert(document, shape)
 
 
-def parse(body: bytes, shape: type[T]) -> T:
+def parse[T](body: bytes, shape: type[T]) -> T:
     """Decode a response of the API server. Raises Unavailable if it is not JSON of this shape."""
     try:
         try:
@@ -56,19 +51,19 @@ def parse(body: bytes, shape: type[T]) -> T:
         ) from error
 
 
-def from_json(kind: type[K], body: bytes) -> K:
+def from_json[K: KubeObject](kind: type[K], body: bytes) -> K:
     """Decode an object. A section that cannot be decoded gets its defaults, and `decode_error` says why."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return decode(body, kind)
     return _convert_leniently(kind, parse(body, object))
 
 
-def from_manifest(kind: type[K], manifest: Mapping[str, Any]) -> K:
+def from_manifest[K: KubeObject](kind: type[K], manifest: Mapping[str, Any]) -> K:
     """Convert an object from plain JSON. Raises MalformedObject."""
     return require_complete(_convert_leniently(kind, manifest))
 
 
-def require_complete(item: K) -> K:
+def require_complete[K: KubeObject](item: K) -> K:
     """Return the object, or raise MalformedObject if a part of it could not be decoded."""
     if item.decode_error:
         raise MalformedObject(
@@ -79,7 +74,7 @@ def require_complete(item: K) -> K:
     return item
 
 
-def _convert_leniently(kind: type[K], document: Any) -> K:
+def _convert_leniently[K: KubeObject](kind: type[K], document: Any) -> K:
     try:
         return convert(document, kind)
     except msgspec.ValidationError:
@@ -91,7 +86,7 @@ def _convert_leniently(kind: type[K], document: Any) -> K:
         return _salvage(kind, document if isinstance(document, dict) else {}, str(error))
 
 
-def _salvage(kind: type[K], document: dict[str, Any], reason: str) -> K:
+def _salvage[K: KubeObject](kind: type[K], document: dict[str, Any], reason: str) -> K:
     """Return an object with those of its sections, such as `spec`, that can be decoded, and always with its name."""
     sections = {}
     for key, section in document.items():

@@ -1,7 +1,5 @@
 """The metadata, references and conditions that all kinds of Kubernetes objects share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final

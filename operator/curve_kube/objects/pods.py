@@ -3,8 +3,6 @@
 A field of the type `Present` keeps only whether it is set, and none of its contents.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import field

@@ -1,7 +1,5 @@
 """The parts of pods and PersistentVolumes that restrict the nodes on which a pod can run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -62,7 +60,7 @@ def _is_met(requirement: Requirement, labels: Mapping[str, str]) -> bool:
         return LabelSelector(match_expressions=(requirement,)).matches(labels)
     try:
         difference = int(labels[requirement.key]) - int(requirement.values[0])
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return False
     return difference > 0 if requirement.operator == "Gt" else difference < 0
 

@@ -1,7 +1,5 @@
 """VolumeSnapshots, their contents and their classes."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from msgspec import field

@@ -3,8 +3,6 @@
 A field of the type `Present` records only that the object has this part, without its contents.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from msgspec import field

@@ -1,7 +1,5 @@
 """The kinds that run pods or protect them from eviction."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import field

@@ -5,8 +5,6 @@ Deployments that use them. While the command has stopped a workload, a label of 
 annotation would not do, because `kubectl rollout undo` restores those that a Deployment had with an earlier revision.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

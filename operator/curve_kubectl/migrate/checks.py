@@ -10,8 +10,6 @@ PersistentVolumes that migrations of this PVC have marked, and `drivers` says fo
 provides shared files.
 """
 
-from __future__ import annotations
-
 import json
 
 from curve_kube.objects.meta import ObjectReference

@@ -16,8 +16,6 @@ the user's PVC switches to the copy, which the pod could otherwise overwrite. Af
 returns to the source instead. The pod only reads that volume, so the clean-up can wait until the record is gone.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim

@@ -1,7 +1,5 @@
 """The command line of `kubectl curve migrate`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated

@@ -12,8 +12,6 @@ an old ctime with new data, because `fdatasync` does not make the ctime durable,
 versions therefore count only if `save` has confirmed them in the old mount, after the application's last write.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -4,14 +4,12 @@ Each PVC has its own `Migrator`, which alone keeps its data safe: no pod can sta
 whatever happens to the workload. This module only decides when the pods stop and start.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
@@ -32,14 +30,12 @@ from curve_operator import names
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import Aborted, CurveError, InUse
 
-T = TypeVar("T")
-
 _MANAGER: Final = "curve-migrate"
 _GUARD_SECONDS = 2.0
 """How often a stopped workload is checked for replicas that something has added, or that it does not delete."""
 
 
-def _run_all(function: Callable[[T], object], items: Iterable[T], threads: int) -> list[CurveError]:
+def _run_all[T](function: Callable[[T], object], items: Iterable[T], threads: int) -> list[CurveError]:
     """Call a function for each item in parallel, and return the errors once all calls have ended."""
     with ThreadPoolExecutor(max(threads, 1)) as pool:
         calls = [pool.submit(function, each) for each in items]

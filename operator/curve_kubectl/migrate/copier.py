@@ -10,8 +10,6 @@ rsync creates and deletes files, and copies all metadata. `contents` verifies an
 exist on both sides, because rsync would either trust their modification times or read both sides completely.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import fcntl

@@ -13,8 +13,6 @@ A `Request` is what the user has asked for, and its `key` is a hash of the PVC's
 the stored record of the work, and its `claim` is the original PVC as `summarize_claim` has returned it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -11,8 +11,6 @@ to cancel. The source, the old volumes and the temporary objects carry a label w
 any later command finds them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -4,8 +4,6 @@ A *replica* is one pod of a StatefulSet, or all pods of a Deployment, which shar
 replica must be on one node. Those of two replicas must not, or one disk would hold two copies of a database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

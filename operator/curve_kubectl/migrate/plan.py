@@ -12,8 +12,6 @@ migration. The *destination* is the volume that the PVC ends up with: a verified
 This module finds the stage, and handles cancellations and interference by others.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from enum import Enum, auto
 

@@ -11,8 +11,6 @@ as NFS exports or directories, so the kubelets are asked which pods they run.
 No list of the application's nodes is kept, because a pod can be deleted before a command has seen it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_kube.objects.core import OUT_OF_SERVICE, Node

@@ -10,8 +10,6 @@ would then show old files without an error. A new pod therefore makes the last p
 source. The first pod leaves it a file on the target that says what has been verified.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_kube.objects.pods import Pod

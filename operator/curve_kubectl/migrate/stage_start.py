@@ -11,8 +11,6 @@ A request has either `to_class`, the StorageClass to copy to, or `back_to`, the 
 `release_volume` puts a UID that no PVC has into a volume's `claimRef`, so that none can bind to it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 

@@ -10,8 +10,6 @@ Until the end, the source is reserved for a temporary PVC, which keeps pods away
 a pod may have written to it after the copy. It is then marked as *diverged*, and the user must choose between the two.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl import recreate
 from curve_kubectl.migrate import checks, manifests

@@ -5,8 +5,6 @@ namespace does that through two temporary PVCs. The PVC is then created again on
 unless the user goes back or cancels. The source is retained as an *old volume*. See `plan` for the steps.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence

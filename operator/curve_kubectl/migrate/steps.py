@@ -13,8 +13,6 @@ Most steps change the `claimRef` of a PersistentVolume, which Kubernetes interpr
 A `Request` is what the user has asked for. Its `key`, a hash of the PVC's namespace and name, labels the volumes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """The models of `spec.backup`, the target of all backups, and of `spec.encryption`, the keyring."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from curve_operator.api.base import CRON_SCHEDULE, ApiModel

@@ -1,7 +1,5 @@
 """The base model and field types of all resources, and helpers that build CEL validation rules."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field

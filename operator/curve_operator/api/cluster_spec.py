@@ -7,8 +7,6 @@ evaluates the rules. In a rule, `self` is the new value and `oldSelf` the stored
 copied into pods unchecked.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field

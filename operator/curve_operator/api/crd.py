@@ -1,7 +1,5 @@
 """Build the CustomResourceDefinitions from the API models, for the Helm hook and for `make crds`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import yaml

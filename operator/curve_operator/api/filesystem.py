@@ -1,7 +1,5 @@
 """The spec and status of a `CurveFilesystem`, a shared file system in a cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field

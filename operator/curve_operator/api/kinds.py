@@ -1,7 +1,5 @@
 """The table of custom resource kinds, from which the CRDs, API paths, watches and reconcilers are derived."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_operator import names

@@ -1,7 +1,5 @@
 """Convert a pydantic model's JSON schema to the structural OpenAPI v3 schema that a CRD requires."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """The spec and status of a `CurveReplication`. The CSI controller reconciles it, in `curve_csi.replication`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The model of an S3 bucket, for file systems and for backups."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

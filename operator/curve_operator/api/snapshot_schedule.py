@@ -1,7 +1,5 @@
 """The spec and status of a `CurveSnapshotSchedule`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field

@@ -1,19 +1,15 @@
 """Parse the status that is stored in a resource, which a later version of the operator may have written."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import ValidationError
 
 from curve_operator.api.base import ApiModel
 
-S = TypeVar("S", bound=ApiModel)
 
-
-def read_status(model: type[S], stored: Mapping[str, Any]) -> S:
+def read_status[S: ApiModel](model: type[S], stored: Mapping[str, Any]) -> S:
     """Parse a stored status. A resource without one gets the model's defaults.
 
     After a rollback, a field such as `phase` may have a value that this version does not know. That field gets its

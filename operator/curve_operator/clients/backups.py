@@ -1,7 +1,5 @@
 """Ask a cluster's snapshotclone service about its metadata backups, and the MDS about its instances."""
 
-from __future__ import annotations
-
 from curve_operator.clients.mds import TIMEOUT, describe_error
 from curve_operator.model.observed import BackupView
 from curve_storage.client.backups import BackupClient, to_exception

@@ -4,8 +4,6 @@ The reconciler of a cluster learns from this which pods have loaded new credenti
 HTTP. For etcd, the certificate is taken from a TLS handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Sequence
@@ -33,7 +31,7 @@ async def fetch_reports(pods: Sequence[Pod]) -> dict[str, CredentialReport]:
             async with slots, asyncio.timeout(TIMEOUT_SECONDS):
                 is_etcd = component_of(pod) == "etcd"
                 reports[pod.name] = await (_query_etcd(pod) if is_etcd else _query_daemon(session, pod))
-        except (aiohttp.ClientError, msgspec.DecodeError, ValueError, OSError):
+        except aiohttp.ClientError, msgspec.DecodeError, ValueError, OSError:
             return
 
     async with aiohttp.ClientSession() as session:

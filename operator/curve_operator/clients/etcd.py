@@ -1,7 +1,5 @@
 """A client for the etcd members of a cluster, addressed by pod IP: status queries and membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

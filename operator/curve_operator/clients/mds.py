@@ -1,7 +1,5 @@
 """Connect to a cluster's MDS and query its status."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import suppress
 from dataclasses import replace

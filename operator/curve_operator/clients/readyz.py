@@ -1,7 +1,5 @@
 """Query the /readyz endpoint of running daemons to learn why they are not ready."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 
@@ -46,6 +44,6 @@ async def _query_readyz(session: aiohttp.ClientSession, address: str, port: int)
             if response.status != 503:
                 return ""
             text = (await response.content.read(4 * MAX_REASON_LENGTH)).decode(errors="replace").strip()
-    except (aiohttp.ClientError, TimeoutError, OSError):
+    except aiohttp.ClientError, TimeoutError, OSError:
         return ""
     return text.splitlines()[0][:MAX_REASON_LENGTH] if text else ""

@@ -8,8 +8,6 @@ empty daemon that is down degrades nothing, and a running daemon with a failed d
 on the ID of one daemon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta

@@ -4,8 +4,6 @@ A component is one kind of daemon. Each reconcile calls `advance` on the compone
 chunkservers, metaservers and the snapshotclone service. That only adds actions to a plan, and performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -7,8 +7,6 @@ slot is one disk with the daemon that should run on it. The module implements `b
 the local volumes of one node. A *claim set* is a group of chunkservers whose disks are PVCs.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

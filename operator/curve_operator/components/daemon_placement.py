@@ -4,8 +4,6 @@ A *slot* is one disk with its daemon. If a pool has fewer nodes than it needs zo
 *simulated* zones. Once there are enough nodes, `own_zones` and `meta_zones` give the real zone of each node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

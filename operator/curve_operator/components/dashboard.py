@@ -4,8 +4,6 @@ Nothing waits for the dashboard: if it is not ready, that appears only in the no
 ServiceAccount and permissions come from the chart, so that the operator needs no right to grant permissions.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.core import Secret, Service
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.workloads import Deployment

@@ -21,8 +21,6 @@ A *group* is etcd or one pool. Each of its daemons is in a *domain*, which never
 domain is *degraded* if replicas in it are unavailable. A group is `otherwise_healthy` if it has no other problem.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from curve_operator.components.availability import Group, assess_etcd, assess_pools

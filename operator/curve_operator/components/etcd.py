@@ -9,8 +9,6 @@ quorum needs both, so neither may then be restarted or evicted. *Adoption* start
 the data of its deleted predecessor, which an annotation lists.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ The worker has no data and serves no I/O, so it has no disruption budget and doe
 workers do no harm, so a replacement may start before the old pod is known to have stopped.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_kube.objects.core import ConfigMap

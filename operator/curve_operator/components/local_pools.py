@@ -8,8 +8,6 @@ lost with `curve rescue`. The MDS then *retires* the disk's ID and never accepts
 failing until its disk is replaced or emptied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 

@@ -4,8 +4,6 @@ This module implements `components.base.Component`, through which the cluster's 
 directories on the nodes, so `WIPE_OPTION` and `host_paths` are empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

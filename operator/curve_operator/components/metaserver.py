@@ -7,8 +7,6 @@ A *claim set* is a group of metaservers that each have a PVC. The *storage nodes
 *slot* in the `layout` is one disk with the daemon that should run on it. The *worker* is the maintenance worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from curve_kube.objects.meta import Manifest

@@ -3,8 +3,6 @@
 A *slot* is one disk with the daemon that should run on it. A *view* is the MDS's report on one daemon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

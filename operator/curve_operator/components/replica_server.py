@@ -14,8 +14,6 @@ A node is *compromised* if the spec, a label or a taint says that an intruder co
 reason why no healthy daemon may restart now, or "".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -9,8 +9,6 @@ In the settings, `location` is the backup target, or empty without one. The REST
 `users_secret`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

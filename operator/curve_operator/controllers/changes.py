@@ -1,7 +1,5 @@
 """Make the changes to Kubernetes objects that the plans of clusters and of file systems have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_kube.client import KubeClient

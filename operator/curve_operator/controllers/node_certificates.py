@@ -8,8 +8,6 @@ gets an administrator's. No pod on a compromised node gets either.
 The controller cannot mount the administrator's Secret instead, because the chart does not know its name after a leak.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -107,7 +105,7 @@ def certify(request: CertificateSigningRequest, holder: Caller, authority: tls.A
     """
     try:
         key = x509.load_pem_x509_csr(base64.b64decode(request.spec.request)).public_key()
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise PermissionDenied("the request has no ECDSA key")

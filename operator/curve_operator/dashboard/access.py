@@ -1,11 +1,8 @@
 """Authenticate the dashboard's users with TokenReviews, and authorize them with SubjectAccessReviews."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
-from typing import TypeVar
 
 from curve_kube.client import KubeClient
 from curve_kube.objects.access import SubjectAccessReview, TokenReview
@@ -15,8 +12,6 @@ from curve_operator import names
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.dashboard.backend import Scope, User
 from curve_storage.errors import PermissionDenied, Unauthenticated
-
-Review = TypeVar("Review", TokenReview, SubjectAccessReview)
 
 MAX_CONCURRENT_REVIEWS = 16
 """Anyone can cause reviews, so they get only some of the connections to the API server."""
@@ -100,7 +95,7 @@ class KubernetesAccess:
         spec = {**subject, "resourceAttributes": asdict(permission)}
         return (await self._review(SubjectAccessReview, spec)).status.allowed
 
-    async def _review(self, kind: type[Review], spec: Manifest) -> Review:
+    async def _review[Review: (TokenReview, SubjectAccessReview)](self, kind: type[Review], spec: Manifest) -> Review:
         manifest = {"apiVersion": kind.resource.api_version, "kind": kind.resource.kind, "metadata": {}, "spec": spec}
         async with self._reviews:
             return from_manifest(kind, await self._kube.create(kind, manifest))

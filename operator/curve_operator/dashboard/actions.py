@@ -4,8 +4,6 @@ A *claim* is a PVC, represented by the `Volume` record of the cluster's state. T
 own credentials, so it first asks Kubernetes whether the user would be allowed to make it.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import socket

@@ -3,8 +3,6 @@
 Any tenant can give a pod these labels, so the replies are not trusted: their size and duration are limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -124,7 +122,7 @@ async def _fetch_statements(http: aiohttp.ClientSession, pod: Pod) -> list[State
     """Return a server's most expensive statements, or nothing if there is no valid reply."""
     try:
         found = msgspec.json.decode(await _fetch(http, pod, "monitor", "/statements"), type=list[Statement])
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return []
     return [
         msgspec.structs.replace(each, text=each.text[:MAX_STATEMENT_LENGTH], pod=pod.name)
@@ -146,6 +144,6 @@ async def _fetch(http: aiohttp.ClientSession, pod: Pod, port_name: str, path: st
                 body += part
                 if len(body) > MAX_REPLY_BYTES:
                     return b""
-    except (aiohttp.ClientError, TimeoutError, ValueError):
+    except aiohttp.ClientError, TimeoutError, ValueError:
         return b""
     return bytes(body)

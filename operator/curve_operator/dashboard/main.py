@@ -1,7 +1,5 @@
 """Serve the web dashboard of one cluster."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

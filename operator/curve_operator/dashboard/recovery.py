@@ -4,8 +4,6 @@ The command runs as a process in the dashboard's pod. It can be repeated after a
 here: after a restart of the pod, a PVC that is not restored yet is simply restored again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -4,8 +4,6 @@ A *target* is a daemon's metrics endpoint, and a *scrape* is one reading of it. 
 the form that the diagnosis uses. Their `databases` are those that Curve's Helm charts have installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

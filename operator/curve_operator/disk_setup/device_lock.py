@@ -5,8 +5,6 @@ Two devices for the same disk (multipath, or a clone) have only the file system'
 released when the process exits, and does not access other disks, which may hang.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

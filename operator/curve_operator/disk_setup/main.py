@@ -4,8 +4,6 @@ Disks that hold other data are refused. Errors are written to the container's te
 operator copies them into the cluster's status. The program imports little beyond the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import fcntl
@@ -199,7 +197,7 @@ def _ensure_formatted(device: Path, *, wipe: bool) -> dict[str, str]:
             _run(["wipefs", "-a", str(device)])
         try:
             _run(["mkfs.ext4", "-q", "-F", "-L", LABEL, "-m", "0", "-E", "lazy_itable_init=1", str(device)])
-        except (DiskSetupError, subprocess.TimeoutExpired):
+        except DiskSetupError, subprocess.TimeoutExpired:
             # A partially created file system would look like foreign data at the next start.
             with suppress(OSError):
                 zero_head(device)

@@ -1,7 +1,5 @@
 """The result of `curve-operator survey`. The kubectl plugin reads it too, so this module must not need Linux."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 

@@ -4,8 +4,6 @@ The module never modifies the store. It runs in init containers and wipe Jobs, a
 the checksummed file format.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

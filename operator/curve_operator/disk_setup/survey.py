@@ -7,8 +7,6 @@ Data is identified by the ID of its cluster. Data whose ID cannot be read gets a
 other data has. A choice to erase therefore never applies to data that is written later.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import mmap

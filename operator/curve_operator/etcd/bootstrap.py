@@ -13,8 +13,6 @@ An administrator can replace all members with one of two annotations:
 A status with `pool_created` or a cluster ID shows that an MDS has served, and so that etcd has run.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from curve_operator.etcd import member_list

@@ -3,8 +3,6 @@
 A `ChangeEtcd` has the step, the address that receives it, the name and ID of the member that it affects, and a reason.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 `observed.etcd.statuses` has every member whose process responds to the operator, even without a quorum.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property

@@ -9,8 +9,6 @@ MDS does not register existing disks in an empty etcd.
 `plan_stop_for_adoption` stops the empty members, after which `member_sync` starts those from the annotation.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.etcd import member_list

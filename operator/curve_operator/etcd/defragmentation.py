@@ -3,8 +3,6 @@
 etcd raises the alarm NOSPACE when a database has reached its quota, and rejects writes until the alarm is *disarmed*.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from curve_operator.etcd.changes import NextChange, disarm, id_of, transfer_leadership

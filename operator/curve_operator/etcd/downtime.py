@@ -4,8 +4,6 @@ Downtime does not count while etcd has no quorum, so that after a power failure 
 return. `observed.etcd.known` means that a quorum has answered, and `statuses` has every member whose process responds.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 

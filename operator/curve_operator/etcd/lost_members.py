@@ -5,8 +5,6 @@ new member has run for the first time. A node is *compromised* if the spec lists
 operator chooses the node of each member. Otherwise the data is on PVCs, and Kubernetes places the members.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from curve_operator.etcd.changes import format_time, id_of, responding_voters

@@ -10,8 +10,6 @@ to start from their data.
 The field names of the dataclasses are the stored JSON keys and must not change.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal

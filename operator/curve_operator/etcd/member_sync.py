@@ -9,8 +9,6 @@ is `kept`, that data is not cleaned up. A *shunned* node is avoided because a me
 `observed.etcd.known` means that a quorum has confirmed etcd's membership.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

@@ -14,8 +14,6 @@ A member *responds* if it is in `observed.etcd.statuses`. It is *lost* if it mus
 it has been down (`down_since`) beyond its deadline.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator.etcd.changes import (
     NextChange,

@@ -4,8 +4,6 @@
 a node is the last resort for a member that is needed, and never the target of an optional move.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ The flag would remove new members too. None is added before the survivor answers
 its pod no longer has the flag.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

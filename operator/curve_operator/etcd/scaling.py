@@ -5,8 +5,6 @@ surplus. Members are moved only with *host paths*, where the operator chooses th
 avoids the *shunned* nodes, on which a member has failed to join.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from curve_operator.etcd.changes import NextChange, add_member, format_time, remove_member

@@ -1,7 +1,5 @@
 """Connect the operator, its dashboard and its Helm hooks to the Kubernetes API."""
 
-from __future__ import annotations
-
 from curve_kube import credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection

@@ -3,8 +3,6 @@
 Only the fields in the manifest are compared, because the API server adds many others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

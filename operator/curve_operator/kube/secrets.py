@@ -1,7 +1,5 @@
 """Decode and encode the values of a Kubernetes Secret."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 

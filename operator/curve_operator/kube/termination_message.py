@@ -3,8 +3,6 @@
 The message is either an error that the program wrote or the tail of its log.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

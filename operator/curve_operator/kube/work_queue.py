@@ -1,7 +1,5 @@
 """A work queue with one task for each resource, so that reconciles of the same resource never overlap."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

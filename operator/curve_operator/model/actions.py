@@ -3,8 +3,6 @@
 Actions are plain data. Each has a `reason`, which is logged when a controller applies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal

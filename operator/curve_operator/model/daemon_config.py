@@ -1,7 +1,5 @@
 """Paths and helpers that the configuration files of all daemons share."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

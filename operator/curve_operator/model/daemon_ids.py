@@ -15,8 +15,6 @@ must not be drained. If the status records ID 1 for daemon A and ID 2 for daemon
     Then A gets an empty disk                     3             1             A has 3, and replaces 2
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

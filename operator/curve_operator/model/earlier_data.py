@@ -1,7 +1,5 @@
 """The user's choice about the data of earlier clusters, and the results of the Jobs that look for such data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

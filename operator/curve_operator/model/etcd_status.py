@@ -1,7 +1,5 @@
 """The status that etcd reports about itself at one point in time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -6,13 +6,11 @@ A *view* is what the MDS, etcd or a service reports about something. A *workload
 chunkserver, metaserver and etcd member has a StatefulSet of its own, whose name is that of the *daemon*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -36,8 +34,6 @@ from curve_operator.model.placement import ExistingDaemon, Node
 from curve_operator.model.replacement import NO_CREDENTIALS_VIEW, CredentialSettings, CredentialsView
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
-
-K = TypeVar("K", bound=KubeObject)
 
 NODE_RECOVERY_GRACE = timedelta(minutes=1)
 """The time within which a recovered node reports its pods' readiness.
@@ -259,7 +255,7 @@ class ObservedCluster(ObservedResource):
     def created(self) -> datetime:
         return parse_time(self.resource.metadata.creation_timestamp or "1970-01-01T00:00:00Z")
 
-    def get(self, kind: type[K], name: str) -> K | None:
+    def get[K: KubeObject](self, kind: type[K], name: str) -> K | None:
         return self.objects.get(kind, name)
 
     def workloads(self, component: str) -> list[StatefulSet]:

@@ -1,7 +1,5 @@
 """The reasons why a daemon's new pod could not start, so that a rollout must leave its present pod running."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -1,15 +1,10 @@
 """The Kubernetes objects that the operator has created for one cluster or one object store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from curve_kube.objects.catalog import kind_of
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, Manifest
-
-K = TypeVar("K", bound=KubeObject)
 
 
 class OwnedObjects:
@@ -38,11 +33,11 @@ class OwnedObjects:
     def __len__(self) -> int:
         return len(self._objects)
 
-    def get(self, kind: type[K], name: str) -> K | None:
+    def get[K: KubeObject](self, kind: type[K], name: str) -> K | None:
         item = self._objects.get((kind.resource.kind, name))
         return item if isinstance(item, kind) else None
 
-    def of_kind(self, kind: type[K]) -> list[K]:
+    def of_kind[K: KubeObject](self, kind: type[K]) -> list[K]:
         return [item for item in self if isinstance(item, kind)]
 
     def manifest_of(self, item: KubeObject) -> Manifest:

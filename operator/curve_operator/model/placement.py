@@ -14,8 +14,6 @@ data into different zones, and allows a server in only one zone. A disk of the n
 `planning.zone_spread` moves it from its simulated zone to the real one, its `target_zone`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -5,8 +5,6 @@ is written together with the keys, so the operator can stop at any point, and do
 status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -77,7 +75,7 @@ def stored_replacement(secret: Secret | None) -> Replacement:
         return Replacement(
             request, Phase(phase), datetime.fromtimestamp(int(recorded), UTC), timedelta(seconds=int(waited))
         )
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return Replacement("", Phase.ISOLATING, _EPOCH)
 
 

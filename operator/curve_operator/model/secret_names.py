@@ -11,8 +11,6 @@ only under a name that is new, and that nobody could predict. For example, the t
 The suffix with the highest serial number is the current one. A Secret with any other suffix is *superseded*.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 

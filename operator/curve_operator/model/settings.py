@@ -1,7 +1,5 @@
 """A cluster's desired state with all defaults resolved. Planning reads this instead of the spec."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Shared support for parsing the sections of a spec: `config` maps, notes and errors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -62,7 +60,7 @@ class SpecReader:
             try:
                 value = yaml.safe_load(text)
             # PyYAML raises ValueError for an impossible date, such as February 30.
-            except (yaml.YAMLError, ValueError):
+            except yaml.YAMLError, ValueError:
                 self.problems.append(f"{where}.config.{key}: {text!r} is not valid YAML")
                 continue
             result = self._put(result, key.split("."), value, f"{where}.config.{key}")

@@ -12,8 +12,6 @@ never presents a leaf that a peer does not trust yet, because it takes three ste
 A *replacement* after a leak takes the same steps, but waits for the pods to confirm each one, and not for the clock.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

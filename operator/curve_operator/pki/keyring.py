@@ -5,8 +5,6 @@ format that `wire.token` reads: {"active": key ID, "keys": {key ID: base64 of 32
 "k2" and so on.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

@@ -11,8 +11,6 @@ one disk with the chunkserver that should run on it. There are three kinds of di
 An existing chunkserver that gets no slot counts as *removed*, and is drained later.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace

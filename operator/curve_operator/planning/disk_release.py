@@ -12,8 +12,6 @@ For example, the disk with ID 4 is retired. Someone wipes it, and its daemon reg
 at first. The StatefulSet must then stay, because ID 9 may already have received replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from curve_kube.objects.core import ConfigMap

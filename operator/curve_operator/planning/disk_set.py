@@ -4,8 +4,6 @@ A disk's daemon has a name in Kubernetes and an ID in the MDS. A *view* is the M
 disk that the spec asks for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 

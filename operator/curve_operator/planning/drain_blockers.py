@@ -6,8 +6,6 @@ A *slot* is a disk that the spec asks for, and a *view* is the MDS's report on a
 and lies on one node. Its data can move only to another disk of that node, and only while the disk itself works.
 """
 
-from __future__ import annotations
-
 from curve_operator.model.observed import ChunkserverView, MdsView
 from curve_operator.model.placement import ExistingDaemon, Slot
 from curve_operator.planning.disk_set import DiskSet, RegisteredDisks

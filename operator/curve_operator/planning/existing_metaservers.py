@@ -4,8 +4,6 @@ There are two sources: the StatefulSets, and the resource's status, which also r
 someone has deleted. Where both describe a metaserver, the StatefulSet wins, with the exception that `_to_slot` makes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Build Kubernetes manifests from a cluster's settings and the YAML templates."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import json

@@ -5,8 +5,6 @@ The scheduler prefers separate nodes for them, but never moves a running pod.
 A *free* node could run an MDS pod and has none. `may_act` is false while the MDS or etcd has other changes to finish.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta

@@ -8,8 +8,6 @@ A daemon registers with the MDS under a zone and a *server* name. With fewer nod
     n1, n2       (n1, zone1, n1-zone1)   (n2, zone2, n2-zone2)   (n1, zone3, n1-zone3)
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from typing import NamedTuple

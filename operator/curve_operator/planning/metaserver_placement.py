@@ -13,8 +13,6 @@ of the three, and step 3 adds one on each new node. Other modules drain the two 
 to the real zone of n1.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence

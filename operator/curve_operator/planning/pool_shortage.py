@@ -5,8 +5,6 @@ enough space. A *local* pool has one replica and lies on one node. Its data can 
 and only while the old disk works.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

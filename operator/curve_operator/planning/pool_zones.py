@@ -13,8 +13,6 @@ name of its own. For a pool that needs three zones:
 An existing disk keeps what it has registered with. Only `zone_spread` moves it, to the `target_zone` of its node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

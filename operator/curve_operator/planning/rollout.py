@@ -8,8 +8,6 @@ An *obstacle* is a reason why a new pod could not start. `planning.scheduling` f
 API server and the images need I/O: the controller checks the plan's `restarts`, and plans again with the `refusals`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -16,8 +16,6 @@ A disk that is exchanged for an empty one registers under a new ID. The old, *re
 A *local* disk belongs to a pool with one replica on one node, so it can be drained only while it works.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from curve_kube.objects.workloads import StatefulSet

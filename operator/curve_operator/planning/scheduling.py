@@ -6,8 +6,6 @@ The operator may not read the pods of other namespaces, so only the cluster's ow
 resources. With their default priority, the daemons preempt the pods of applications.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace

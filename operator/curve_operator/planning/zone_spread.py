@@ -14,8 +14,6 @@ stands for one disk and its daemon, therefore goes through three states:
 `Slot.reported_domain` is the pair (zone, server) that the daemon reports to the MDS in its present state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Track which of the configured namespaces are accessible, and warn about clusters in unwatched namespaces."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_kube.client import KubeClient

@@ -4,8 +4,6 @@ These watches do not use kopf, which reads a list in one response. Any tenant of
 objects the operator's labels.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Otherwise another operator would restart every daemon with its own image, and th
 returned.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResource
@@ -80,7 +78,7 @@ class Ownership:
         try:
             await kube.patch(type(deciding), deciding.name, namespace, mark, version=deciding.metadata.resource_version)
         # Another operator may have annotated the resource first.
-        except (Aborted, NotFound):
+        except Aborted, NotFound:
             return ReconcileResult(REQUEUE_CHANGED)
         return await self.run(namespace, name)
 

@@ -11,8 +11,6 @@ The leader also signs the certificate requests of CSI pods (`node_certificates`)
 schedule manages any more (`sweeps`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

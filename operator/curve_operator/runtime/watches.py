@@ -4,8 +4,6 @@ kopf's low-level event handlers are used on purpose. They store no progress, dif
 there is no second source of state. After a restart kopf lists all objects, which wakes every worker.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import kopf

@@ -4,8 +4,6 @@ One failure changes several fields at once. If etcd loses its quorum, for exampl
 conditions, `health` and `phase` all change. They are reported as one event that names the most fundamental component.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_operator.api.cluster_status import ClusterStatus

@@ -1,7 +1,5 @@
 """Compute the `Reconciling` and `Stalled` conditions, on which kstatus clients such as Flux and Helm wait."""
 
-from __future__ import annotations
-
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.model.actions import ConditionUpdate

@@ -1,11 +1,9 @@
 """Write a resource's status and conditions, and emit Kubernetes events for changes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from curve_kube.client import KubeClient
 from curve_kube.objects.core import Event
@@ -23,12 +21,13 @@ from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.status.publisher")
 
-S = TypeVar("S", ClusterStatus, FilesystemStatus)
 
 _CONDITION_STATUS: dict[bool | None, ConditionStatus] = {True: "True", False: "False", None: "Unknown"}
 
 
-def rejected_status(model: type[S], resource: CustomResource, error: str, now: datetime) -> S:
+def rejected_status[S: (ClusterStatus, FilesystemStatus)](
+    model: type[S], resource: CustomResource, error: str, now: datetime
+) -> S:
     """Return the previous status, marked as Failed because the spec was rejected."""
     before = read_status(model, resource.status)
     generation = resource.metadata.generation
@@ -43,7 +42,9 @@ def rejected_status(model: type[S], resource: CustomResource, error: str, now: d
     )
 
 
-def error_status(model: type[S], resource: CustomResource, error: Exception, now: datetime) -> S:
+def error_status[S: (ClusterStatus, FilesystemStatus)](
+    model: type[S], resource: CustomResource, error: Exception, now: datetime
+) -> S:
     """Return the previous status with the error that aborted a reconcile. The next successful one clears it."""
     before = read_status(model, resource.status)
     generation = resource.metadata.generation
@@ -129,7 +130,7 @@ class StatusPublisher:
     is_leader: Callable[[], bool]
     wall: Callable[[], float]
 
-    async def run_reporting_errors(
+    async def run_reporting_errors[S: (ClusterStatus, FilesystemStatus)](
         self, model: type[S], resource: CustomResource, reconcile: Callable[[datetime], Awaitable[float]]
     ) -> float:
         """Run a reconcile and return its result. If it fails, record the error in the status and re-raise it."""

@@ -1,7 +1,5 @@
 """The delays between the attempts of a retry loop."""
 
-from __future__ import annotations
-
 import random
 
 

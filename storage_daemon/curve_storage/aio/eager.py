@@ -7,13 +7,10 @@ anything that depends on the current task, such as `asyncio.timeout`.
 Use this module only on the event loop's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 DoneCallback = Callable[[bool], None]
 """A callback for the end of a coroutine. Its argument is true if the coroutine was cancelled."""
 

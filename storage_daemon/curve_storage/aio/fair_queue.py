@@ -1,7 +1,5 @@
 """A queue in which a caller with many requests delays only its own."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Hashable

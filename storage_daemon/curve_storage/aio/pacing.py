@@ -5,14 +5,10 @@ handle its items together. Steps are counted in items and not in time, so that s
 few milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import TypeVar
 
-T = TypeVar("T")
 ITEMS_PER_STEP = 500
 _ITERATIONS_PER_PAUSE = 16
 
@@ -27,7 +23,7 @@ async def pause() -> None:
         await asyncio.sleep(0)
 
 
-async def cooperatively(items: Iterable[T], per_step: int = 0) -> AsyncIterator[T]:
+async def cooperatively[T](items: Iterable[T], per_step: int = 0) -> AsyncIterator[T]:
     """Yield the items, and let other tasks run after every `per_step` of them, or by default ITEMS_PER_STEP."""
     for count, item in enumerate(items, 1):
         yield item
@@ -35,7 +31,7 @@ async def cooperatively(items: Iterable[T], per_step: int = 0) -> AsyncIterator[
             await pause()
 
 
-async def batches(items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]:
+async def batches[T](items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]:
     """Yield the items in lists of up to `size`, and let other tasks run after each full list.
 
     Pass a copy of a collection that other tasks may change.

@@ -8,8 +8,6 @@ Time comes from the running event loop, and loops are listed by event loop. Simu
 therefore have their own clocks and see only their own loops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence

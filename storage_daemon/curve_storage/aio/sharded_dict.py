@@ -3,20 +3,15 @@
 A plain one moves all its items whenever it has to grow, and frees them all at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, MutableMapping
 from itertools import chain
-from typing import TypeVar
 
 from curve_storage.aio.pacing import pause
 
-K = TypeVar("K")
-V = TypeVar("V")
 _FREED_PER_STEP = 10_000
 
 
-class ShardedDict(MutableMapping[K, V]):
+class ShardedDict[K, V](MutableMapping[K, V]):
     """A mapping that is split into small dictionaries, so that resizing one does not stall the event loop.
 
     `shard_of` returns the shard of a key. Iteration goes by shard, and not in the order of insertion.

@@ -1,7 +1,5 @@
 """Remove the outdated entries of a table periodically, without waking the process while the table is empty."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sized
 

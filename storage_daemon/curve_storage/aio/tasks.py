@@ -1,13 +1,9 @@
 """Keep track of background tasks, and run several coroutines concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class TaskSet:
@@ -30,11 +26,11 @@ class TaskSet:
     def __iter__(self) -> Iterator[asyncio.Task[Any]]:
         return iter(self._tasks)
 
-    def spawn(self, work: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
         """Run `work` in a new task of the running event loop, and add that task to the set."""
         return self.add(asyncio.get_running_loop().create_task(work, name=name))
 
-    def add(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+    def add[T](self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         """Add an existing task to the set, and return it."""
         self._tasks.add(task)
         task.add_done_callback(self._remove)
@@ -86,7 +82,7 @@ async def finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
         raise
 
 
-async def gather_all(works: Sequence[Awaitable[T]]) -> list[T]:
+async def gather_all[T](works: Sequence[Awaitable[T]]) -> list[T]:
     """Run `works` concurrently, let all of them finish, and return their results in order.
 
     If any fail, the exception of the first one in `works` is raised. No work is still running at that point, so the
@@ -102,7 +98,7 @@ async def gather_all(works: Sequence[Awaitable[T]]) -> list[T]:
     return results
 
 
-async def gather_or_cancel(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def gather_or_cancel[T](works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run `works` concurrently and return their results in order.
 
     As soon as one fails, the others are cancelled. Its exception is raised after they have ended.

@@ -1,7 +1,5 @@
 """Read and write a metadata backup as a file or a standard stream. All functions raise CurveError on failure."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -4,8 +4,6 @@ Objects that were deleted or overwritten since then get their former content as 
 later backups stay, and the recovery can be repeated with another time. It needs neither a cluster nor the keyring.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

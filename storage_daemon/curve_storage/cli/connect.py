@@ -1,13 +1,11 @@
 """Shared command line options, and the connections to the MDS and to this node's volume host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -17,8 +15,6 @@ from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.volumehost_client import volume_host_stub
-
-T = TypeVar("T")
 
 ConfigOption = Annotated[
     Path | None,
@@ -60,7 +56,7 @@ async def connect_mds(config: ClientConfig | Path | None, timeout: float = 10.0)
         await client.close()
 
 
-def call_mds(config: Path | None, call: Callable[[MdsClient], Awaitable[T]], timeout: float = 10.0) -> T:
+def call_mds[T](config: Path | None, call: Callable[[MdsClient], Awaitable[T]], timeout: float = 10.0) -> T:
     """Connect to the MDS, run `call` with the client, and return its result."""
 
     async def work() -> T:
@@ -101,7 +97,7 @@ def connect_volume_host(explicit: Path | None, timeout: float = 30.0) -> volumeh
     return volume_host_stub(socket, timeout)
 
 
-def call_volume_host(
+def call_volume_host[T](
     socket: Path | None, call: Callable[[volumehost_pb2_grpc.VolumeHostAsyncStub], Awaitable[T]], timeout: float = 30.0
 ) -> T:
     """Run `call` with a stub for this node's volume host, and return its result."""

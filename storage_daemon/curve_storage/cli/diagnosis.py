@@ -4,13 +4,11 @@ Scripts can tell the result from the exit status: 8 for a critical problem, 9 fo
 are only problems of single PVCs (the scope CLAIM), and 4 if the state could not be determined.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import typer
@@ -26,8 +24,6 @@ from curve_storage.diagnosis.report import CLAIM, CRITICAL, INFO, Explanation, F
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 from curve_storage.system.atomic_file import open_private
 
-T = TypeVar("T")
-
 _VERDICT_STATUSES = {"stuck": 8, "slow": 9, "degraded": 9, "unknown": 4}
 """The exit status for each verdict other than "healthy", the worst first."""
 
@@ -37,7 +33,7 @@ BundleOption = Annotated[
 SecondsOption = Annotated[float, typer.Option("--seconds", min=1, help="Seconds for which to measure the I/O.")]
 
 
-def show_result(result: T, renderer: Callable[[T], RenderableType], output: Format) -> None:
+def show_result[T](result: T, renderer: Callable[[T], RenderableType], output: Format) -> None:
     """Print a result of `curve_storage.diagnosis` in the chosen format."""
     show(msgspec.to_builtins(result), output, lambda out: print_trimmed(out, renderer(result)))
 

@@ -1,7 +1,5 @@
 """Turn errors into messages and exit statuses, for `curve` and `kubectl curve`."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable

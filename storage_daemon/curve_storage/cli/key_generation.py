@@ -3,8 +3,6 @@
 Each command writes the resulting keyring to a new file, which is the administrator's copy.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

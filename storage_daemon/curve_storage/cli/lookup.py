@@ -3,20 +3,15 @@
 A `ChunkServer` message also describes a metaserver. Its `admin` is the state that an administrator has given it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TypeVar
 
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.untrusted import shell_word
 
-T = TypeVar("T")
 
-
-def only_match(text: str, matches: Sequence[tuple[str, T]], *, kind: str, listing: str) -> T:
+def only_match[T](text: str, matches: Sequence[tuple[str, T]], *, kind: str, listing: str) -> T:
     """Return the one object that the argument `text` matches.
 
     Args:

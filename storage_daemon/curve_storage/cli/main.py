@@ -15,8 +15,6 @@ Exit statuses:
 - 10: a diagnosis found only problems of single PVCs.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """Print command results as tables, JSON or YAML, all from the same plain data."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Sequence

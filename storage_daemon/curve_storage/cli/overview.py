@@ -1,7 +1,5 @@
 """The help of the `curve` command itself: a short page of the common commands, and a complete one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

@@ -1,7 +1,5 @@
 """The progress bar of long operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The options that `curve rescue` and `kubectl curve rescue` share. The plugin cannot import the command itself."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

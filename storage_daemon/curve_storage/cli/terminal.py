@@ -5,8 +5,6 @@ interprets no markup. That includes line breaks, with which a name could forge a
 each as an argument of `say` or as a member of a `rich.console.Group`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A backup normally takes its own snapshot. To back up several volumes as of one i
 their snapshots together beforehand. Each is *reserved* for its backup, which finds it under `reserved_name`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -90,7 +88,7 @@ class BackupClient:
         while True:
             try:
                 task: pb.Task = await self.rpc.GetTask(pb.TaskRef(id=task_id))
-            except (Unavailable, DeadlineExceeded):
+            except Unavailable, DeadlineExceeded:
                 if loop.time() - answered > _OUTAGE_SECONDS:
                     raise
             else:

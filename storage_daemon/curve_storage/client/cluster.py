@@ -1,7 +1,5 @@
 """A process's connection to one Curve cluster, shared by all volumes and file systems that it opens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from curve_storage.client.config import ClientConfig, client_name

@@ -3,8 +3,6 @@
 The file is YAML of the form `{mds: [host:port, ...], tls: {ca, cert, key}}`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

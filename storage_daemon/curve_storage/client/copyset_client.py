@@ -16,8 +16,6 @@ header, and the copyset applies each number once. The header is encoded again be
 and because some errors call for another number.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Download a backup of the cluster's metadata from the MDS, and restore one. See docs/how-to/recover-metadata.md."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Mapping

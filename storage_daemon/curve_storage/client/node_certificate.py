@@ -5,8 +5,6 @@ atomically. Until the node has its own certificate, the link points to the share
 that volumes never wait for a certificate to be issued.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

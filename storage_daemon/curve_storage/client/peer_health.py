@@ -5,8 +5,6 @@ of its copysets for a while. Failed *probes*, the queries of a leader search, me
 from which `reachability` decides to ask for another leader. A server that is merely slow still answers probes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.clock import Clock

@@ -6,8 +6,6 @@ They then transfer leadership to one of those. The client repeats the message ev
 that leadership does not move back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, Protocol

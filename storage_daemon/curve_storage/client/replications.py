@@ -1,7 +1,5 @@
 """The limits and display names of replications. `BackupClient.replications` makes the calls."""
 
-from __future__ import annotations
-
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.units import KiB
 

@@ -1,7 +1,5 @@
 """The retry policy for data-plane requests: what to do after each error."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from curve_storage import errors

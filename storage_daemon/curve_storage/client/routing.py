@@ -10,8 +10,6 @@ volume or mount has its own `ChannelPool`, whose connections carry its token, so
 `group` is a copyset's Raft group ID, which combines the ID of its storage pool with its number there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
@@ -275,10 +273,10 @@ class Router:
                 MessageType.GET_LEADER, msgspec.msgpack.encode({"group": route.group}), timeout=QUERY_TIMEOUT
             )
             leader_reply = msgspec.msgpack.decode(reply.meta, type=LeaderReply)
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             self.health.record_probe_failure(address)
             return None
-        except (CurveError, msgspec.MsgspecError):
+        except CurveError, msgspec.MsgspecError:
             self.health.record_probe_reply(address)
             return None
         self.health.record_probe_reply(address)

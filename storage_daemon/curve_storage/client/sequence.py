@@ -10,8 +10,6 @@ low-water mark and eventually block all other mutations. This is safe only becau
 most once, as TCP does.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.errors import CurveError, NoSpace, NotLeader, OldSequence, Overloaded, StoreReadOnly

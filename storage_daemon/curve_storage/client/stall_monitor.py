@@ -1,7 +1,5 @@
 """Track what stalled I/O is waiting for, and log when a stall begins and when it ends."""
 
-from __future__ import annotations
-
 from curve_storage.clock import Clock
 from curve_storage.telemetry import logs
 

@@ -1,7 +1,5 @@
 """Limit a rate with a token bucket."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """A token bucket that can go into debt: a request larger than the burst is admitted and delays later ones.

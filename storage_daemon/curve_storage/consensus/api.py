@@ -5,8 +5,6 @@ concatenated with the header. A member ID is the ID of a chunkserver or metaserv
 Group IDs are computed by `wire.messages.group_id`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field

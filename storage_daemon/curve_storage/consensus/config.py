@@ -1,7 +1,5 @@
 """Tunables of the Raft core, the write-ahead log (WAL) and the host. Times are in seconds, sizes in bytes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

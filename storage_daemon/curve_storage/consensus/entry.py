@@ -5,8 +5,6 @@ An encoded membership is the header of a CONFIG entry. It also appears in WAL st
 A membership's `epoch` grows with every completed change. `outgoing` has the old voters during joint consensus.
 """
 
-from __future__ import annotations
-
 from struct import Struct, error
 from typing import Final, NamedTuple
 

@@ -17,8 +17,6 @@ The follower then gets entry 7 without it, which does no harm, because entry 9 w
 passed as bit masks, here 0b10. The state machine defines what a *part* is: for a chunkserver, it is a block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from struct import Struct
 from typing import Final, NamedTuple, Protocol

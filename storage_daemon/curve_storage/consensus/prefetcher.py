@@ -1,7 +1,5 @@
 """The interface with which a state machine keeps disk reads out of `apply`, which runs on the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
 

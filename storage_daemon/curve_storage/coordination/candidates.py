@@ -3,8 +3,6 @@
 Only listings are authoritative. The watch merely triggers the next one early, since it can hang on a broken connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass

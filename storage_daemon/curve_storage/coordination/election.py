@@ -13,8 +13,6 @@ merely late, or etcd had no leader and has since reset all leases to their full 
 that the lease never expired and that no one else has led, so the same term continues with its in-memory state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

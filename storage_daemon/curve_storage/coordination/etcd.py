@@ -8,8 +8,6 @@ its *position* in the list of endpoints. A failed request is sent again only if 
 second execution does no harm, or if it certainly never reached etcd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -244,7 +242,7 @@ class EtcdClient:
         stubs = self.member(position)
         try:
             return stubs.address, await stubs.kv.Range(request, timeout=self._attempt, metadata=METADATA)
-        except (aio.AioRpcError, aio.UsageError):
+        except aio.AioRpcError, aio.UsageError:
             _failures.inc()
             return stubs.address, None
 

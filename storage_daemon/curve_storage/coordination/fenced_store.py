@@ -13,8 +13,6 @@ with three conditions:
 The slot keys are attached to the leader's lease and are deleted with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Renew etcd leases over one long-lived stream, because opening a stream costs more than a renewal."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

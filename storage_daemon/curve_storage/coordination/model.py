@@ -1,7 +1,5 @@
 """The data types of the etcd client: keys, leases, and the conditions and results of transactions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -5,8 +5,6 @@ revision, which holds either a protobuf key-value pair or a tombstone. There is 
 so this module implements the little that a reader needs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import AsyncGenerator, Iterator

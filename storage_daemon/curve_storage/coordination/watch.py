@@ -1,7 +1,5 @@
 """Watch the etcd keys under a prefix, delivering their changes in revision order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import NamedTuple

@@ -14,8 +14,6 @@ The checksum needs no key and is verified first, so that a damaged header is rep
 key. The tag detects forgery.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import struct

@@ -6,8 +6,6 @@ A *fingerprint* is a public value that identifies a key. A new key is named by i
 created never have the same name.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json
@@ -114,7 +112,7 @@ def parse(data: bytes, where: str) -> Keyring:
     """Decode a keyring. Raise ConfigError, which never quotes a key, if it is invalid."""
     try:
         file = msgspec.json.decode(data, type=_File)
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         cause = 'it does not have the form {"active": NAME, "keys": {NAME: BASE64}}, with an optional list "lost"'
     else:
         if not all(map(_NAME.fullmatch, file.keys)):

@@ -8,8 +8,6 @@ object that they cannot see.
 and otherwise the reason why the listing failed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The entries of the activity page, which say what has changed each time the dashboard reads the cluster's state."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 All methods report expected failures as CurveError, which the dashboard shows to the user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Render the pages of the documentation, so that runbooks open without access to the internet."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """The recent values of time series, in a fixed amount of memory, and a forecast from them."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from array import array

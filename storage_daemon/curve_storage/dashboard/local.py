@@ -1,7 +1,5 @@
 """Access and actions for a dashboard that one administrator runs on their own machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

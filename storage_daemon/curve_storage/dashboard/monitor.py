@@ -1,7 +1,5 @@
 """Collects the cluster's state periodically, and keeps its history. Nothing here is filtered by user."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict, deque

@@ -11,8 +11,6 @@ unbound, and whose `id` is 0 unless it is a block volume. On the page "Protectio
 unprotected, at risk or protected, or that this is unknown.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -208,7 +206,7 @@ def _claim(view: View, query: Query) -> Data:
     try:
         explanation = view.explain(volume.name)
     # While no MDS answers, a volume may be known only from its last answer.
-    except (NotFound, Unavailable):
+    except NotFound, Unavailable:
         explanation = Explanation(claim=volume.name, verdict="unknown")
     events = [
         describe_event(event)

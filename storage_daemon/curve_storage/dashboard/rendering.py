@@ -1,7 +1,5 @@
 """The template environment, which escapes every value, and the formats of numbers and times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import cache

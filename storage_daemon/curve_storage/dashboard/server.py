@@ -9,8 +9,6 @@ Anyone can connect, and tenants share the server, so no client may be able to st
 for each address, or for each tenant once the user is known, and pages are rendered for the tenants in turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import io
@@ -149,7 +147,7 @@ async def _read_form(request: web.Request) -> dict[str, str]:
         )
     try:
         form = await request.post()
-    except (ValueError, LookupError, web.RequestPayloadError):
+    except ValueError, LookupError, web.RequestPayloadError:
         raise errors.InvalidArgument("the request does not contain a valid form") from None
     return {name: value for name, value in form.items() if isinstance(value, str)}
 

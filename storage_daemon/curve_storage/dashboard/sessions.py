@@ -4,8 +4,6 @@ A *token* is a user's bearer token, which `Access` verifies. A *tenant* is one u
 namespace.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from collections.abc import Collection

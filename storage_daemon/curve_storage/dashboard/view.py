@@ -5,12 +5,9 @@ so a new field of the state is hidden until it is added here. Error messages are
 they can name things that the tenant may not see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -28,7 +25,6 @@ from curve_storage.diagnosis.report import Explanation, Finding, Load, Rates
 from curve_storage.errors import NotFound, PermissionDenied
 
 _HIDDEN_REASON = "an administrator can see the cause"
-_Failing = TypeVar("_Failing", Backup, StandbyCopy)
 
 
 @dataclass(frozen=True)
@@ -113,7 +109,7 @@ def create_view(monitor: Monitor, scope: Scope, recovery: Recovery | None = None
     )
 
 
-def _hide_error(record: _Failing) -> _Failing:
+def _hide_error[Failing: (Backup, StandbyCopy)](record: Failing) -> Failing:
     return replace(record, error=record.error and _HIDDEN_REASON)
 
 

@@ -11,8 +11,6 @@ A volume's *placement* is a bitmap in which bit i is set if it depends on `state
 stands for all copysets that have the same disks and the same health.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

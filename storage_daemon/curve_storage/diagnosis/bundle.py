@@ -4,8 +4,6 @@ A bundle contains consecutive states of the cluster, the findings that follow fr
 caller adds. A state has no field for keys, tokens or the options of object stores, and its texts are redacted.
 """
 
-from __future__ import annotations
-
 import io
 import tarfile
 import zlib

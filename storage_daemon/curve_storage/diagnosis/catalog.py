@@ -5,8 +5,6 @@ fixed texts of each kind, and the rule that reports a finding adds the `evidence
 A *tenant* is a user who may see only the PVCs of some namespaces.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from functools import cache

@@ -13,8 +13,6 @@ way that fits:
 3. It becomes the root cause of an incident, together with all other unexplained findings of its kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from graphlib import TopologicalSorter

@@ -4,8 +4,6 @@ The links are listed as they are if no finding concerns them: "ok" if their part
 and otherwise "unknown". `explain` then replaces those that findings show to be broken or degraded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Final
 

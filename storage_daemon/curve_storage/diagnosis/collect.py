@@ -5,8 +5,6 @@ a pool that have the same disks and state. A *standby copy* is the replication o
 calls its replica moves and leader transfers `operators`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket
@@ -16,7 +14,7 @@ from collections.abc import Awaitable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import aiohttp
 from msgspec.structs import replace
@@ -35,8 +33,6 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.config import TlsFiles
 from curve_storage.system.network import host_of
 from curve_storage.units import MiB
-
-T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 3.0
 """The time limit of each request."""
@@ -149,7 +145,7 @@ def _start_lookup(host: str) -> asyncio.Future[str]:
     return asyncio.wrap_future(result)
 
 
-async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T, *, peer: str = "the MDS") -> T:
+async def _ask[T](state: ClusterState, part: str, call: Awaitable[T], empty: T, *, peer: str = "the MDS") -> T:
     """Return the result of a call. If it fails, record that `part` of the state is unknown, and return `empty`."""
     try:
         return await asyncio.wait_for(call, TIMEOUT_SECONDS)

@@ -1,7 +1,5 @@
 """Convert the replies of the daemons to the records of `model`, from which findings and the dashboard are derived."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.diagnosis import model

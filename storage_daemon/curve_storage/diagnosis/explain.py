@@ -15,8 +15,6 @@ claim. Each finding gets a *verdict* from its effect, and the worst of these is 
     none                   The finding is left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

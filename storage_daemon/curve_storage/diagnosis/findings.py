@@ -4,8 +4,6 @@ A `ClusterState` is what the MDS, the daemons' metrics and Kubernetes have repor
 applies a group of rules to it. The *catalog* lists all kinds of findings with their texts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from curve_storage.diagnosis.catalog import make_finding, merge, rank, restrict

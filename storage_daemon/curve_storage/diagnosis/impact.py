@@ -8,8 +8,6 @@ of which the same ones are `healthy`, and that must span a given number of `zone
 the names of the claims with data in a replica set that passes the given test.
 """
 
-from __future__ import annotations
-
 from curve_storage.diagnosis.model import ClusterState, Disk, ReplicaSet
 from curve_storage.diagnosis.report import Impact
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable

@@ -1,7 +1,5 @@
 """Plain records of the Kubernetes objects that a diagnosis uses. Times are in seconds since 1970."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

@@ -11,8 +11,6 @@ are waiting for the I/O limit on average (`throttled`) at 100 IOPS, each request
 `changes` yields the increase per second of a metric's counters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

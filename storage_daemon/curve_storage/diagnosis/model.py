@@ -3,8 +3,6 @@
 `msgspec.json` encodes and decodes all of these records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 

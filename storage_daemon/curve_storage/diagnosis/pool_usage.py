@@ -1,7 +1,5 @@
 """Choose the figures that show how full each pool is. They are never added up, because a PVC can use only one pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

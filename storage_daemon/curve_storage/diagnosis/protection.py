@@ -16,11 +16,9 @@ identifies its volume. Only they count as protection. A VolumeSnapshot of a back
 also reveals attempts that are pending, or that failed before they reached the store.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -28,8 +26,6 @@ from curve_storage.diagnosis.catalog import threshold
 from curve_storage.diagnosis.kube import BACKUP, SNAPSHOT, Kubernetes, Schedule
 from curve_storage.diagnosis.model import FILE, NO_BACKUP_STORE, Backup, ClusterState, StandbyCopy, Volume
 from curve_storage.diagnosis.restore_points import RestorePoint, to_restore_point
-
-T = TypeVar("T")
 
 UNPROTECTED: Final = "unprotected"
 AT_RISK: Final = "at risk"
@@ -113,7 +109,7 @@ def find_listing_gap(state: ClusterState) -> str:
     return state.unknown.get("volumes") or state.unknown.get("filesystems", "")
 
 
-def _group(items: Iterable[T], key: Callable[[T], object]) -> dict[object, list[T]]:
+def _group[T](items: Iterable[T], key: Callable[[T], object]) -> dict[object, list[T]]:
     groups: dict[object, list[T]] = defaultdict(list)
     for each in items:
         groups[key(each)].append(each)

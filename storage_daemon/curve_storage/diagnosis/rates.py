@@ -5,8 +5,6 @@ one daemon that have the same labels, so the rates for one metric come with thos
 of one PVC (claim), disk, node or mount.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Remove credentials from texts, because error messages, events and logs may quote them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache

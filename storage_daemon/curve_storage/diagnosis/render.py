@@ -1,7 +1,5 @@
 """Render the results of a diagnosis for a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Derive the state of the replications to a standby site from the metrics of the snapshotclone service."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from curve_storage.diagnosis.catalog import threshold

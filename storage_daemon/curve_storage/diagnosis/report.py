@@ -1,7 +1,5 @@
 """The results of a diagnosis. Claims are identified by `Volume.name`, and durations are in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

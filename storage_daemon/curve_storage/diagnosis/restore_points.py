@@ -4,8 +4,6 @@ In Kubernetes, both are VolumeSnapshots, whose class tells their kind. Otherwise
 backup target, where each backup has a *series* that identifies its volume.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from curve_storage.diagnosis.kube import BACKUP, SNAPSHOT, VolumeSnapshot

@@ -4,8 +4,6 @@ The parser of `prometheus_client` is not used, because it creates a dictionary o
 slow and too large for the metrics of a thousand volumes every few seconds.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

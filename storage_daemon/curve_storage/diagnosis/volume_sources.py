@@ -10,8 +10,6 @@ A volume's `placement` is a little-endian bitmap in which bit i is set if it dep
 *replica set* stands for all copysets that have the same disks and the same health.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The protocol uses native byte order. The layouts here are little-endian, because
 comment on each layout lists its fields.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, IntFlag
 from struct import Struct
 from typing import Final

@@ -13,8 +13,6 @@ requests are copied out at once and need no lease. For example, with a `request_
 takes writes of 4 KiB until less than 1 MiB is left. The pool then continues in a free slab.
 """
 
-from __future__ import annotations
-
 import mmap
 from typing import Final
 

@@ -4,8 +4,6 @@
 and returns the encoded body of the reply. The formats in `abi` are the structs of <linux/fuse.h>.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Negotiate a FUSE connection's parameters in INIT, and keep them for a process that takes the connection over."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 

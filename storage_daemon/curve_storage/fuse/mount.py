@@ -1,7 +1,5 @@
 """Mount and unmount FUSE connections with mount(2) and umount(2). Both require CAP_SYS_ADMIN."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ Each function takes the mount's descriptor of /dev/fuse, and raises OSError on f
 than the thread that answers the kernel's requests.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

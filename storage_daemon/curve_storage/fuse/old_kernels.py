@@ -11,8 +11,6 @@ A request that is older than that window, such as a wait for a lock, is *long-ru
 reported while the process is alive, and are stored for its successor.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import deque

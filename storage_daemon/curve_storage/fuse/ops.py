@@ -5,8 +5,6 @@ bytes, and times are in seconds. Most operations fail with ENOSYS unless they ar
 and stops sending the request.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence

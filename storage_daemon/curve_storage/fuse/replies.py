@@ -1,7 +1,5 @@
 """Write the replies to FUSE requests. Each is a single system call, so a crash never leaves a partial reply."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Final

@@ -1,7 +1,5 @@
 """The context that is passed to every FUSE operation."""
 
-from __future__ import annotations
-
 
 class Request:
     """The identity of a FUSE request and the credentials of the process that made it.

@@ -21,8 +21,6 @@ does about 12 when it *takes over* depends on the kernel:
 - If such a session crashes, its copies are *lost*, and the next process fails 12 with EIO (see `old_kernels`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

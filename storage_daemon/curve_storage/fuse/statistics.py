@@ -1,7 +1,5 @@
 """Counters and latency histograms of a FUSE or NBD session, cheap enough to update for every request."""
 
-from __future__ import annotations
-
 from curve_storage.telemetry.latencies import Latencies
 
 

@@ -3,8 +3,6 @@
 Processes of other versions read these structs. See `volumehost.ipc.messages` for the rules that follow from that.
 """
 
-from __future__ import annotations
-
 from typing import Self
 
 import msgspec

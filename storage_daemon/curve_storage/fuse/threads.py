@@ -4,8 +4,6 @@ FUSE does not report when a thread has processed a reply, so `fs.mount.pending_r
 to sleep, has exited, or has used enough CPU time.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -25,7 +23,7 @@ def cpu_time_if_runnable(tid: int) -> float | None:
         if (exact := directory / "schedstat").exists():
             # The first field is the CPU time in nanoseconds.
             return int(exact.read_bytes().split()[0]) / 1e9
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # These two fields count in steps of 10 ms, so progress is noticed later.
     return (int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])) / os.sysconf("SC_CLK_TCK")

@@ -1,7 +1,5 @@
 """The configuration file of the MDS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

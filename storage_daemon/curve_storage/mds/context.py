@@ -4,8 +4,6 @@ State that belongs to one feature, such as the progress of its work, is kept by 
 `leader_term` passes each service the others that it uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable

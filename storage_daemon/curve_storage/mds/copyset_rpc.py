@@ -5,8 +5,6 @@ concurrently. A `CopysetKey` is (pool ID, copyset ID), and `meta` is a request's
 rises each time it is attached to another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

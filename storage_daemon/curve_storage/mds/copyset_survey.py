@@ -12,8 +12,6 @@ A replica is *lost* if it is missing or corrupt, *behind* if its leader reports 
 rebuild lost replicas (`recover`), add missing members (`replica_count`) and move replicas (`copyset_balance`).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The transport for requests from the MDS to the data ports of chunkservers."""
 
-from __future__ import annotations
-
 from curve_storage.aio.repeat import note_progress
 from curve_storage.clock import Clock
 from curve_storage.replica_server.cluster_token import ClusterToken

@@ -9,8 +9,6 @@ A *candidate* is an MDS that takes part in the election. Its `value` is its addr
 feature level that it supports.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.aio.repeat import EVERY_ERROR, idle, repeat

@@ -8,8 +8,6 @@ The cluster's level then rises when all registered chunkservers (including offli
 chunkserver that does not support the level is rejected, and an MDS that does not support it cannot lead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ its leadership *term*. The next leader continues from them only if they were sav
     D     saves 1 h              0, because C may have run an older version
 """
 
-from __future__ import annotations
-
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import CounterRecord
 

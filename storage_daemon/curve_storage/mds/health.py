@@ -11,8 +11,6 @@ A `critical` reason makes the cluster unavailable, and any other makes it degrad
 out of service.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

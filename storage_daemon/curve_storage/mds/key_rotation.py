@@ -19,8 +19,6 @@ copy of the volume's records that two of them keep (`volumes.facts`). A restore 
 either, so a crash between steps 2 and 3 is harmless.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 

@@ -11,8 +11,6 @@ Keys are compared by their fingerprints, because their names can change. A key i
 listed it in `Keyring.lost`, which says that no copy of it is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_storage.crypto.encryption import KeyWrapper, WrappedKey

@@ -11,15 +11,13 @@ A *restore* of the metadata has two stages, during which `tables.restore` exists
 and `RestoreProcedure` then brings it up to date from the chunkservers. Each new term starts that procedure again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from curve_storage.aio.repeat import StopRepeating, idle, repeat
 from curve_storage.aio.tasks import TaskSet
@@ -85,7 +83,6 @@ from curve_storage.rpc.overload import MAX_STRETCH
 from curve_storage.telemetry import logs
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
-T = TypeVar("T")
 log = logs.get("mds.term")
 
 EXPIRY_INTERVAL = 1.0
@@ -353,12 +350,12 @@ class LeaderTerm:
 
     # ---- Requests and background tasks
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         name = getattr(work, "__qualname__", "")
         # `close` cancels the methods whose names end in "_loop", but lets requests run to their end.
         return self._tasks.spawn(work, name="loop:" + name if name.endswith("_loop") else name)
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a request to completion even if its caller disconnects, so that no change is left half done."""
         return await asyncio.shield(self._spawn(work))
 

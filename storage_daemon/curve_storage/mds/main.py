@@ -1,7 +1,5 @@
 """The entry point of the metadata server: `curve-mds --config FILE`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -13,8 +13,6 @@ list others as *lost*, which says that no copy of them is left. When key B repla
    replaced those. Such a data key is in an *unfinished rotation*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ its *facts* are the copy of its records that copysets keep for a restore of the 
 missed heartbeats, but not for long enough to count as offline.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import product

@@ -8,8 +8,6 @@ Deleted volumes in the trash are charged too, but that part is *reclaimable*: th
 the space. A *tenant* is the namespace of a volume's PVC, or else its owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -11,8 +11,6 @@ A RETIRED chunkserver has been taken out of service. A `Place` identifies a pool
 MDS leader still waits for the chunkservers' reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 

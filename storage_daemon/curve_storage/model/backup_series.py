@@ -1,7 +1,5 @@
 """The identity of a volume in the backup store, which the snapshotclone service and a diagnosis both derive."""
 
-from __future__ import annotations
-
 import hashlib
 
 

@@ -1,7 +1,5 @@
 """The cluster's time, as the servers learn it from the MDS."""
 
-from __future__ import annotations
-
 from curve_storage.clock import Clock
 
 

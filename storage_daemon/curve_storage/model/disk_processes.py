@@ -1,7 +1,5 @@
 """The number and the ports of the chunkserver processes that share one disk."""
 
-from __future__ import annotations
-
 MAX_PROCESSES = 8
 """The most processes for one disk. The chart's NetworkPolicy names a port for each."""
 

@@ -8,8 +8,6 @@ in a chunkserver or metaserver), so a rollback to the previous release is possib
 `docs/development/formats.md` lists the version of each format.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 OLDEST: Final = 1

@@ -1,7 +1,5 @@
 """The codes of the MDS's health reasons that its clients must treat specially."""
 
-from __future__ import annotations
-
 from typing import Final
 
 NOT_EVALUATED: Final = ("collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring")

@@ -7,8 +7,6 @@ To add a kind, add its class to `Holder`. mypy then reports each place that must
 holders in its records, so a new kind also needs a feature level.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, assert_never
 
 import msgspec

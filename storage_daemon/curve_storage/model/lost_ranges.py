@@ -1,7 +1,5 @@
 """Describe the parts of a volume that a backup, a copy or a replication could not read from any replica."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated
@@ -42,7 +40,7 @@ class LostRanges:
         widest = sorted(sorted(gaps, key=len, reverse=True)[: MAX_RANGES - 1], key=lambda gap: gap.start)
         starts = [ordered[0].start, *(gap.stop for gap in widest)]
         stops = [*(gap.start for gap in widest), end]
-        return cls(tuple(map(range, starts, stops)))
+        return cls(tuple(map(range, starts, stops, strict=True)))
 
     @classmethod
     def parse(cls, text: LostText) -> LostRanges:

@@ -1,7 +1,5 @@
 """The limits on snapshots and on the trash that block volumes and quota directories have in common."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

@@ -5,8 +5,6 @@ release it, roll it back or take a snapshot of it, because it may contain only p
 snapshot of all volumes of the replication at one instant.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import FailedPrecondition
 from curve_storage.model.holder import Holder, ReplicationHolder
 from curve_storage.untrusted import shell_word

@@ -1,7 +1,5 @@
 """What a standby volume of a replication contains. The MDS stores it as part of the volume's holder."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

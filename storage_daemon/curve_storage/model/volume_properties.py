@@ -9,8 +9,6 @@ same names with text values, which this module calls parameters. Both forms omit
 therefore accepts every volume that does not use a newer property, and refuses the others with NewerVersion.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Object names are relative to the prefix with which the store was opened, and con
 that may be temporary (network, credentials, an unmounted disk), all methods raise Unavailable and never NotFound.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from typing import Final, NamedTuple, Protocol

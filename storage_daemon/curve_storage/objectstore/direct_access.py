@@ -4,8 +4,6 @@ Direct access is only a shortcut around the object server. A node may be unable 
 must then lose as little time as possible on trying.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -11,8 +11,6 @@ rest of its first and of its last piece. A chunkserver can send their checksums 
 reads small.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Final

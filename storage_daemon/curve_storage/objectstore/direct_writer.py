@@ -10,8 +10,6 @@ This is only a shortcut. It retries only while a leader is overloaded, and the c
 after any other failure. That PUT also frees the reserved blocks, and makes the server find a copyset's new leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 from weakref import WeakValueDictionary

@@ -7,8 +7,6 @@ so a reader can see a put that is half done. The *marker* is the object that ide
 store belongs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import heapq
@@ -17,13 +15,11 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from curve_storage.errors import Corruption, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import MARKER_NAME, StoreSpace
 from curve_storage.system.atomic_file import fsync_directory
 
-T = TypeVar("T")
 LISTING_PAGE_SIZE = 10_000
 """The number of names in one page of a listing. It is large because each page rescans whole directories."""
 _CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
@@ -183,7 +179,7 @@ class DirectoryStore:
 
         await self._run(remove)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         """Run blocking work in a thread, and translate OSError to NoSpace or Unavailable."""
         try:
             return await asyncio.to_thread(work)

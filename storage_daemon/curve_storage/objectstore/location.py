@@ -1,7 +1,5 @@
 """Parse and open the location of a store: `s3://bucket[/path]`, `curve://host:port` or an absolute path."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

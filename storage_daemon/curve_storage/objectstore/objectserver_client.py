@@ -6,8 +6,6 @@ returns to the Service and reports it as *suspect*, so that a standby checks it 
 cannot reach the holder, it asks the standby to *relay* its requests for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -154,7 +152,7 @@ class ObjectServerClient:
                     await self._renew()
                 return await self._attempt(kind, object_request, payload, min_timeout)
         # These are the server's answers to the request. Any other error is reported as an outage of the store.
-        except (NotFound, Corruption, NoSpace, InvalidArgument, PermissionDenied):
+        except NotFound, Corruption, NoSpace, InvalidArgument, PermissionDenied:
             raise
         except CurveError as error:
             raise Unavailable(

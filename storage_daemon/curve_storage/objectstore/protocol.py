@@ -1,7 +1,5 @@
 """The request types of the object server. A client request has an `ObjectRequest` in MessagePack as its metadata."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -12,8 +12,6 @@ for a download. A `TransferWindow` limits the concurrent transfers in one direct
 and finally lengthens the timeout, so that transfers still complete on a slow link.
 """
 
-from __future__ import annotations
-
 import atexit
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ It reports the HTTP status and the S3 error code only in the text of its errors.
 bucket, a refused object and an outage apart.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The options of an S3 store, as the MDS stores them for every client of a file system."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ The S3 library of `s3` cannot list versions, so this module signs these two kind
 Version 4). It therefore needs an access key, and cannot use a workload identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

@@ -1,12 +1,9 @@
 """Adapt the number of concurrent transfers to the speed of the link."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
-T = TypeVar("T")
 MAX_TRANSFERS: Final = 256
 MAX_TIMEOUT_FACTOR: Final = 32
 
@@ -25,7 +22,7 @@ class TransferWindow:
         self._active = 0
         self._waiters: list[asyncio.Future[None]] = []
 
-    async def run(self, transfer: Callable[[float], Awaitable[T]], timeout: float) -> T:
+    async def run[T](self, transfer: Callable[[float], Awaitable[T]], timeout: float) -> T:
         """Run one upload or download, waiting first if the limit on concurrent transfers has been reached.
 
         `transfer` receives the timeout for the server's reply in seconds. It must enforce that timeout itself, and

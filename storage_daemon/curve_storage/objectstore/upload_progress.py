@@ -6,8 +6,6 @@ carries another request can postpone the timeout, but only until that request ha
 are not touched, so the method works with any credentials, encryption settings, proxy and CA.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

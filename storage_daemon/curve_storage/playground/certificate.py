@@ -1,7 +1,5 @@
 """The TLS certificate of a playground, which all its daemons and clients share."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

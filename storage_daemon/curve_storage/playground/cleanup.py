@@ -3,8 +3,6 @@
 Only devices and mounts that are backed by the playground's own directory are touched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import time

@@ -9,8 +9,6 @@ The *state file*, `state.json`, has the settings and records each process that `
 Every process carries the playground's random mark in its environment, by which unrecorded ones are found.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Run `curve dashboard` in the background, until the playground is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

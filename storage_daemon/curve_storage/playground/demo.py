@@ -4,8 +4,6 @@ The demo uses volumes and a file system of its own, and removes them at the end.
 case an earlier run was interrupted. All other data in the playground is left alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os
@@ -15,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.attach.nbd_client import NbdClient
@@ -49,8 +47,6 @@ _PIECE_SIZE = MiB
 _CHUNKS = 8
 """The number of chunks that the writes are spread over, so that they reach copysets with different leaders."""
 _SEE_LOGS = "See `curve playground logs`"
-
-T = TypeVar("T")
 
 
 class Reporter(Protocol):
@@ -332,7 +328,7 @@ class _Demo:
             )
             await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=ref, force=True))
 
-    async def _io(self, action: str, work: Callable[[], T]) -> T:
+    async def _io[T](self, action: str, work: Callable[[], T]) -> T:
         """Run blocking I/O in a thread. If it hangs, the forced detach in `remove_data` releases that thread."""
         self._reporter.working(action)
         try:

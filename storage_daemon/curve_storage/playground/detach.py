@@ -1,7 +1,5 @@
 """Detach all volumes and unmount all file systems before a playground is stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from curve_storage.errors import CurveError

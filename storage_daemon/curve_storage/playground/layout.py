@@ -1,7 +1,5 @@
 """The processes of a playground, with their ports, directories, configuration files and command lines."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -5,8 +5,6 @@ It also belongs to it if its environment contains the playground's mark, a rando
 finds processes that were started just before a crash, and the data processes that the volume host starts.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 The waits also create the pools once their servers have registered. Each of them fails early if a process has exited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The state file of a playground: its random ID, its size, its ports and its processes."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -4,8 +4,6 @@ The generated files are committed, so that an installation needs no compiler. A 
 directory and fails if the committed files differ.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

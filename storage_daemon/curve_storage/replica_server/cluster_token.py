@@ -1,7 +1,5 @@
 """The capability token with which servers authenticate to each other, signed with the cluster's keyring."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.clock import Clock

@@ -1,7 +1,5 @@
 """The configuration options that the chunkserver and the metaserver have in common."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

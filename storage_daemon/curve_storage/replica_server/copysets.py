@@ -21,14 +21,12 @@ the log is therefore an interrupted creation if it has applied no entry and the 
 unusable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from curve_storage.consensus.api import ConsensusHost, Membership, StateMachine
 from curve_storage.consensus.multiraft.version_halt import UnreadableStateMachine
@@ -52,10 +50,7 @@ _RETRY_DELAY_SECONDS = 0.25
 log = logs.get("copysets")
 
 
-MachineT = TypeVar("MachineT", bound=StateMachine)
-
-
-class StateMachineFactory(Protocol[MachineT]):
+class StateMachineFactory[MachineT: StateMachine](Protocol):
     """Creates, loads and deletes one kind of state machine, each of which is stored in a directory."""
 
     def create(self, path: Path, group: int) -> None:
@@ -78,7 +73,7 @@ class StateMachineFactory(Protocol[MachineT]):
         ...
 
 
-class Copysets(Generic[MachineT]):
+class Copysets[MachineT: StateMachine]:
     """The replicas on one disk: those in service (`by_group`), damaged ones, and those of a newer version."""
 
     def __init__(self, data: Path, machines: StateMachineFactory[MachineT], *, trash_retention: float) -> None:

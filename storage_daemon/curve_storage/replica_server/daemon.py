@@ -9,8 +9,6 @@ the disk remembers the newest version of the MDS's metadata, the MDS's time and 
 and rejects a registration with a much lower one, because the disk has then been restored from an old copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

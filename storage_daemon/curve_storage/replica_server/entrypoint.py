@@ -4,8 +4,6 @@ The exit code is 0 after SIGTERM or SIGINT, 74 if the disk failed, 78 if the con
 errors.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os
@@ -13,7 +11,7 @@ import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import uvloop
 
@@ -30,8 +28,6 @@ EXIT_FAILED = 1
 EXIT_DISK = 74
 EXIT_CONFIG = 78
 
-ConfigT = TypeVar("ConfigT", bound=DaemonConfig)
-
 
 class ReplicaServer(Protocol):
     """A chunkserver or metaserver, as the entry point runs it."""
@@ -43,7 +39,9 @@ class ReplicaServer(Protocol):
     async def stop(self) -> None: ...
 
 
-def run(name: str, description: str, model: type[ConfigT], work: Callable[[ConfigT], int]) -> None:
+def run[ConfigT: DaemonConfig](
+    name: str, description: str, model: type[ConfigT], work: Callable[[ConfigT], int]
+) -> None:
     """Run a daemon's main function `work` with the file given by `--config`, and exit with its status."""
     parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")

@@ -4,10 +4,7 @@ The *inventory* lists the copyset's segments or partitions, what it knows of eac
 the leader replies, and its reply includes everything that was acknowledged before the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -18,12 +15,10 @@ from curve_storage.wire.inventory import Inventory, InventoryRequest
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request
 
-MachineT = TypeVar("MachineT")
-
 log = logs.get("inventory")
 
 
-class InventoryService(Generic[MachineT]):
+class InventoryService[MachineT]:
     """Answers the requests with which an MDS restored from a backup asks what a copyset contains.
 
     `take` collects that inventory from one replica and may raise CurveError.

@@ -6,8 +6,6 @@ of the recently reporting clients reach another member. Each transfer increases 
 broken links cannot make the leadership oscillate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

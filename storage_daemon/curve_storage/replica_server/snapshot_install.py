@@ -5,13 +5,11 @@ installation. It then takes the place of `<group>`, which is renamed to `<group>
 the snapshot's `unchanged` file lists the files to take over from the old replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from curve_storage.replica_server.disk.errors import NO_SPACE
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
@@ -22,7 +20,6 @@ READY = ".ready"
 OLD = ".old"
 UNCHANGED = "unchanged"
 _RETRY_DELAY_SECONDS = 0.25
-_T = TypeVar("_T")
 
 log = logs.get("snapshot_install")
 
@@ -68,7 +65,7 @@ def complete(target: Path) -> Path | None:
     return old if old.exists() else None
 
 
-async def retry_until_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
+async def retry_until_space[T](target: Path, step: Callable[[], Awaitable[T]]) -> T:
     """Run an idempotent step of a Raft snapshot's installation, retrying indefinitely while the disk is full.
 
     The installation cannot be undone after `make_ready`, and even a rename may need space. Raises any other OSError.

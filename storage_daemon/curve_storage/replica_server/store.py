@@ -1,7 +1,5 @@
 """The interface through which the heartbeat loop inspects and maintains a server's disk."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

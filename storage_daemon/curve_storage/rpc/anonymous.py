@@ -8,8 +8,6 @@ A connection is *anonymous* until its first call, which proves that the client h
 expose its connections, so a *sweep* finds them among the process's sockets, and resets the excess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import defaultdict

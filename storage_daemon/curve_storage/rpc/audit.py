@@ -5,8 +5,6 @@ changes of administrators are never dropped. All other lines are rate-limited fo
 neither fill the disk nor hide the lines of another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -217,7 +215,7 @@ class AuditInterceptor(aio.ServerInterceptor):
         suppressed = 0 if limit_by is None else self._limiter.admit((event, origin.role, method, limit_by))
         if suppressed is None:
             return
-        fields = origin._asdict() | details | {"suppressed": suppressed}
+        fields: dict[str, Any] = origin._asdict() | details | {"suppressed": suppressed}
         if "request" in fields:
             # `_is_administrator` does not apply here, because a caller without a role may have been refused.
             is_trusted = origin.role == caller_identity.ADMINISTRATOR.uri

@@ -6,8 +6,6 @@ If it is on, it belongs to a server provided that it has SERVER_NAME, the name t
 otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextvars import ContextVar
 from enum import Enum

@@ -1,7 +1,5 @@
 """Create gRPC channels over TCP, with optional mutual TLS, and over Unix sockets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

@@ -4,8 +4,6 @@ An error is sent as a standard status code, which any gRPC client understands, a
 `curve-error-bin`. That is the same MessagePack `ErrorBody` as in the data plane's error frames.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NoReturn
 
@@ -105,7 +103,7 @@ def from_status(
         if key == METADATA_KEY and isinstance(value, bytes):
             try:
                 return build_error(msgspec.msgpack.decode(value, type=ErrorBody), fallback=cls.code)
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 break
     if code is _Code.CANCELLED:
         # A call that is cancelled locally gets no status. A server cancels calls when it stops or its queue is full.

@@ -10,8 +10,6 @@ A change of the holder fences the previous one. A random `nonce`, or the leaders
 task, therefore tells a holder from its predecessor. A task's `role` says whether it writes, or only fences.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 import msgspec

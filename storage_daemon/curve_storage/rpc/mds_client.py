@@ -11,8 +11,6 @@ A *refusal* is an Unavailable error that the leader itself has returned, for exa
 yet. A failure to connect has the same type, and is recognized by its `where`, which is "MDS " and the address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

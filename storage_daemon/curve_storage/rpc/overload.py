@@ -6,8 +6,6 @@ timeout that it has set, and the wait is the part of it that has passed. No cloc
 The MDS extends the timeouts of sessions and heartbeats during an overload, because their calls may be in that backlog.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

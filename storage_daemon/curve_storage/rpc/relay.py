@@ -3,8 +3,6 @@
 The forwarded call names the original caller, and the leader serves it with that caller's permissions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Create gRPC servers that convert CurveErrors to statuses, and that time and log each call with its request ID."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
@@ -96,7 +94,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
                     # Let the handler finish even if the client disconnects, because handlers change state in several
                     # steps.
                     return await asyncio.shield(_running.add(asyncio.ensure_future(result)))
-                except (aio.AbortError, asyncio.CancelledError):
+                except aio.AbortError, asyncio.CancelledError:
                     code = "cancelled"
                     raise
                 except Exception as raised:
@@ -117,7 +115,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
                 try:
                     async for item in behaviour(request, context):
                         yield item
-                except (aio.AbortError, asyncio.CancelledError, GeneratorExit):
+                except aio.AbortError, asyncio.CancelledError, GeneratorExit:
                     code = "cancelled"
                     raise
                 except Exception as raised:

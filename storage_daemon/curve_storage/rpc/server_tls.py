@@ -1,7 +1,5 @@
 """Mutual TLS for a gRPC port, which follows its files and drops its clients when a CA is no longer trusted."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

@@ -6,8 +6,6 @@ could avoid that, but all traffic, including the keepalive pings, would then dep
 `anonymous` uses this to limit unauthenticated connections, and `server_tls` to drop clients when a CA loses trust.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """A gRPC stub for the volume host on this node, for programs that make only a few calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

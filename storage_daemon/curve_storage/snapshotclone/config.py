@@ -1,7 +1,5 @@
 """The configuration file of the snapshotclone service."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

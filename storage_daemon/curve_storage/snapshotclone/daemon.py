@@ -7,8 +7,6 @@ volumes and files. Its `sealer` holds the keys that encrypt them. An *instant* r
 its data has arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

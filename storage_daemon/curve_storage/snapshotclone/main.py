@@ -1,7 +1,5 @@
 """The entry point of the snapshotclone service: `curve-snapshotclone --config FILE`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The *store* is the backup target, and a `BackupHeader` describes one backup in i
 and PersistentVolume in a backup's labels.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,12 +3,10 @@
 Unknown keys are rejected. An environment variable `CURVE_<FIELD>` overrides a top-level scalar value in the file.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import yaml
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
@@ -66,10 +64,7 @@ class EtcdConfig(ConfigModel):
     prefix: str = Field(default="", description="Key prefix, which lets several Curve clusters share one etcd")
 
 
-ModelT = TypeVar("ModelT", bound=BaseModel)
-
-
-def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.environ) -> ModelT:
+def load[ModelT: BaseModel](model: type[ModelT], path: Path, environ: Mapping[str, str] = os.environ) -> ModelT:
     """Read the configuration file at `path`, apply environment overrides and validate the result.
 
     Raises:
@@ -101,7 +96,7 @@ def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.enviro
     return parse(model, data, where=str(path))
 
 
-def parse(model: type[ModelT], data: Any, *, where: str) -> ModelT:
+def parse[ModelT: BaseModel](model: type[ModelT], data: Any, *, where: str) -> ModelT:
     """Validate `data` against `model`, and raise ConfigError for the first invalid field. `where` names the source."""
     try:
         return model.model_validate(data)

@@ -1,7 +1,5 @@
 """Run a daemon that takes `--config FILE` and stops at SIGTERM or SIGINT."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

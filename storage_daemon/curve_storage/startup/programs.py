@@ -3,8 +3,6 @@
 Curve can be installed without that extra, which is enough for `kubectl curve` and for most `curve` commands.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.metadata
 import importlib.util

@@ -4,8 +4,6 @@ The mode is the content of the file FILE_NAME in the directory of the trust bund
 replaced while a process runs. It does not affect gRPC or etcd.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 
@@ -25,7 +23,7 @@ def read_mode(files: TlsFiles) -> TlsMode:
     """Return the current mode. It is ENCRYPT, the safe one, if the file is missing, unreadable or invalid."""
     try:
         return TlsMode(_path(files).read_text().strip())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return TlsMode.ENCRYPT
 
 

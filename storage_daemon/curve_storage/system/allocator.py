@@ -1,7 +1,5 @@
 """Settings of the C library's memory allocator for processes that move large buffers."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -4,8 +4,6 @@ A file can also have a checksum, which detects corruption. Such a file consists 
 length and CRC32C (little-endian u32 each), and the body.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

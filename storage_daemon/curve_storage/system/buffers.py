@@ -9,8 +9,6 @@ physical memory, so a write of 1 MiB with O_DIRECT is one scatter-gather segment
 disks take in one request. `python -m bench.micro.direct_io` measures the difference.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 from contextlib import suppress

@@ -5,8 +5,6 @@ therefore frozen, which excludes them from later collections. Reference counting
 one that later becomes part of a garbage cycle stays in memory.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable

@@ -10,8 +10,6 @@ earlier, at one of two levels:
 Write-ahead logs, checkpoints and etcd are never refused space, because freeing space depends on them.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

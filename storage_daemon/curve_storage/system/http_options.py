@@ -4,8 +4,6 @@ Serve it with `curve_storage.system.listener.serve_protocol`, and close the conn
 aiohttp answers pipelined requests without yielding to the event loop.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

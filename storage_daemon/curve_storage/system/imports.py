@@ -1,7 +1,5 @@
 """Keep a library from importing an optional dependency."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Determine a Linux kernel's features from its release string, as `uname -r` prints it."""
 
-from __future__ import annotations
-
 import re
 
 

@@ -5,8 +5,6 @@ always accepts, and makes room by closing the oldest connection of the client th
 from before its TLS handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
@@ -103,7 +101,7 @@ class Listener:
         for _ in range(_ACCEPTS_PER_ITERATION):
             try:
                 accepted, peer = listening.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError:
                 # The process is out of descriptors or memory, and the socket stays readable.

@@ -5,8 +5,6 @@
 crash between the two writes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

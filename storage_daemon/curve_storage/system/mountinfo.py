@@ -1,7 +1,5 @@
 """Read the kernel's mount table from /proc/PID/mountinfo, whose format is described in proc(5)."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

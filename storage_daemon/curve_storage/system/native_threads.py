@@ -1,7 +1,5 @@
 """Keep the interpreter from shutting down while a native library's thread is still running Python code."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

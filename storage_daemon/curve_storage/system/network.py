@@ -1,7 +1,5 @@
 """Format addresses and create listening sockets for both IPv4 and IPv6."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

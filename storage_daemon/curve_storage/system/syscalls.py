@@ -5,8 +5,6 @@ if the kernel and the C library of the machine have them. Each function here use
 is one, and otherwise makes the same system call through ctypes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """A thread pool for work that must never run unobserved, such as a sync."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

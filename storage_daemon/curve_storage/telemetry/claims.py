@@ -1,7 +1,5 @@
 """The labels that record which PVC a volume or quota directory belongs to, and their form in metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 CLAIM_LABEL = "csi.claim"

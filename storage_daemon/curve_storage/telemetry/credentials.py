@@ -4,8 +4,6 @@ When the operator replaces a cluster's credentials, it takes the next step only 
 It follows a change of the TLS mode in the same way.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Sequence

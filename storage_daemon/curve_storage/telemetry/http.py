@@ -5,8 +5,6 @@ loop with I/O, so it limits the size, duration and rate of requests. No limit ap
 clients do, since failed probes make Kubernetes restart the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

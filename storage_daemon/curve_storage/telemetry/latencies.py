@@ -1,7 +1,5 @@
 """Latency histograms for the data path, kept as plain counters and converted for Prometheus only when scraped."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import Final

@@ -7,8 +7,6 @@ that a fault that affects every request cannot fill the disk.
 A line that suggests a remedy has it in the key `hint`.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

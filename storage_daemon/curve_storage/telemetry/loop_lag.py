@@ -5,8 +5,6 @@ process that got no CPU time. A stall is underestimated by up to one interval. W
 interval is longer and shares the wake-up of the daemon's other periodic work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

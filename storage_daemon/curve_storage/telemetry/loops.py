@@ -1,7 +1,5 @@
 """Report the background loops of `aio.repeat` to the health endpoint and to Prometheus."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,11 +4,8 @@
 a component in one process share it. Names have the form `curve_<part>_<what>_<unit>`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, PlatformCollector, ProcessCollector
 from prometheus_client.metrics import MetricWrapperBase, disable_created_metrics
@@ -27,7 +24,6 @@ _registry = CollectorRegistry()
 ProcessCollector(registry=_registry)
 PlatformCollector(registry=_registry)
 _metrics: dict[str, MetricWrapperBase] = {}
-MetricT = TypeVar("MetricT", bound=MetricWrapperBase)
 
 
 def registry() -> CollectorRegistry:
@@ -50,7 +46,9 @@ def histogram(
     )
 
 
-def _get_or_create(name: str, kind: type[MetricT], create: Callable[[], MetricT]) -> MetricT:
+def _get_or_create[MetricT: MetricWrapperBase](
+    name: str, kind: type[MetricT], create: Callable[[], MetricT]
+) -> MetricT:
     """Return the metric called `name`, creating it if necessary. Raise InvalidArgument for a bad name or type."""
     if not _NAME.match(name):
         raise InvalidArgument(f"{name!r} is not a metric name", todo="Use curve_<part>_<what>_<unit>")

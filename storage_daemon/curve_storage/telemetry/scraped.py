@@ -3,8 +3,6 @@
 They cost nothing between scrapes, and a series disappears together with the object that it describes.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

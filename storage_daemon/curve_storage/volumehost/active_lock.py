@@ -15,8 +15,6 @@ A host that allows handovers takes `willing.lock` before `host.lock`, and releas
 gets `willing.lock` but not `host.lock` has therefore found an active host that never steps down.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path
@@ -31,7 +29,7 @@ class _FlagLock:
     def _lockf(self, command: int) -> bool:
         try:
             os.lockf(self._descriptor, command, 0)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """Configuration of the volume host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import Field

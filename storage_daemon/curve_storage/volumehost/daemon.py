@@ -17,8 +17,6 @@ A handover takes these steps, in which the two hosts communicate only through fi
 - Kubernetes deletes the old pod, whose host has no data processes left and exits at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

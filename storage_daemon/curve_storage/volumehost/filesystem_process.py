@@ -13,8 +13,6 @@ The process starts in two steps. `_open` gets access from the MDS, which does no
 serving. `_serve` then fences all predecessors at the metaservers, and resumes from the state that they left on disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from pathlib import Path

@@ -12,8 +12,6 @@ A block volume is exposed as a loop device whose backing file is in a FUSE mount
 serves.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

@@ -12,12 +12,10 @@ A volume's *epoch* is a number that the MDS increases when it attaches the volum
 the writes of older epochs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.aio.tasks import TaskSet, ignore_exception
@@ -53,8 +51,6 @@ _UPGRADE_RETRY_INTERVAL = 10.0
 """Seconds between attempts to replace the data processes of a previous volume host."""
 _REMOVAL_RETRY_INTERVAL = 5.0
 """Seconds between attempts to finish a detach that has failed halfway."""
-T = TypeVar("T")
-SupervisedT = TypeVar("SupervisedT", bound=SupervisedProcess)
 
 
 class VolumeHost:
@@ -393,7 +389,9 @@ class VolumeHost:
         chosen = [self.get(volume_id)] if volume_id else list(self.attachments.values())
         return [(each.volume_id, outcome) for each, outcome in await self._run_to_completion(self._upgrade(chosen))]
 
-    async def _upgrade(self, chosen: list[SupervisedT]) -> list[tuple[SupervisedT, UpgradeResult | CurveError]]:
+    async def _upgrade[SupervisedT: SupervisedProcess](
+        self, chosen: list[SupervisedT]
+    ) -> list[tuple[SupervisedT, UpgradeResult | CurveError]]:
         outcomes: list[tuple[SupervisedT, UpgradeResult | CurveError]] = []
         for supervised in chosen:
             async with supervised.lock:
@@ -434,7 +432,7 @@ class VolumeHost:
             )
         return attachment
 
-    async def _run_to_completion(self, operation: Coroutine[Any, Any, T]) -> T:
+    async def _run_to_completion[T](self, operation: Coroutine[Any, Any, T]) -> T:
         """Run an operation to completion, even if the caller is cancelled.
 
         This avoids half-finished attachments. A retry of the call waits for the first attempt on the volume's lock.

@@ -18,8 +18,6 @@ The protocol (see `ipc.packet`) is frozen at version 1. Every request is {"versi
 A blob is any JSON value. The keeper does not interpret it.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

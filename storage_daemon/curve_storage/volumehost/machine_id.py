@@ -4,8 +4,6 @@ The ID is random, generated once, and stored in `machine.json` in the root direc
 so the file also records the hardware UUID where one is available, and the ID is valid only on that hardware.
 """
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

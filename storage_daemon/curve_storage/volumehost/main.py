@@ -4,8 +4,6 @@ It requires a running `curve-keeper`. Block devices and mounts also require root
 Without them, it can serve volumes only over NBD.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

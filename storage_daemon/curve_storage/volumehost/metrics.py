@@ -3,8 +3,6 @@
 A *staging file* holds a mount's writes on the node's disk until they are uploaded and committed. A *claim* is a PVC.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ the cluster ID, they are known while the MDS is unreachable. One common address 
 replaced.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

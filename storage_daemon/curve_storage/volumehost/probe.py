@@ -5,8 +5,6 @@ success and otherwise has the `ErrorDetails`. Those are imported only for a fail
 helper to start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

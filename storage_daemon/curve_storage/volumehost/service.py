@@ -4,8 +4,6 @@ In the replies, `pid` and `version` are those of the data process, and `takeover
 after it died. An *upgrade* replaces a running one, and its `stall` is the time in which no process read requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

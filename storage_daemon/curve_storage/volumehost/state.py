@@ -9,8 +9,6 @@ Each volume has a directory that contains:
 - `unanswered` and `long-running`, in which one of them passes requests to the next (see `worker.saved_requests`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum

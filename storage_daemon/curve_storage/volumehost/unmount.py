@@ -1,7 +1,5 @@
 """Unmount a FUSE mount through the helper process, and let the mount table decide whether that has worked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.errors import CurveError, NotFound

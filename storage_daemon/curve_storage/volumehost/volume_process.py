@@ -19,8 +19,6 @@ The *epoch* numbers the volume's attachments. A shared volume's *session* is its
 `self._session` is the FUSE connection.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -175,7 +173,7 @@ class VolumeProcess(Worker):
         try:
             state = store.load(volume_id)
         # If in doubt, keep serving during a shutdown of the node.
-        except (CurveError, OSError):
+        except CurveError, OSError:
             return True
         # ext4 and XFS have a directory in /sys/fs for each device that is mounted, in whichever namespace.
         return state is not None and any(Path("/sys/fs").glob(f"*/loop{state.loop_number}"))

@@ -4,8 +4,6 @@ A client presents a signed *token*, and presents a new one before that expires. 
 latest token is accepted. After a rejection or an expiry it is not, until a token is accepted again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.clock import Clock

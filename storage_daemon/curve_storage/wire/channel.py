@@ -11,8 +11,6 @@ A call is in `Channel.pending` until it has a result. While there is no connecti
 Cancelling a call does not remove it at once: its reply, or the next run of the timer (`_sweep`), does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

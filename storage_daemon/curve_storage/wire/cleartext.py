@@ -17,8 +17,6 @@ of the cipher library. They name NODE_PROTOCOL instead of PROTOCOL. Otherwise, a
 server in the mode AuthenticateOnly could make a client send its token in the clear.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from typing import Any, Final, cast

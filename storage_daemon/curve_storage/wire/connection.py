@@ -19,8 +19,6 @@ A *violation* is a frame after which the stream cannot be trusted, so it closes 
 concerns only one frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final, cast

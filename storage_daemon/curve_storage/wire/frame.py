@@ -16,8 +16,6 @@ The header is little-endian:
 The frame has no checksum for the payload, because block data has one CRC32C per 4 KiB and log entries have their own.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The HELLO message that opens a data-plane connection."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -8,8 +8,6 @@ MDS would know, it stores in them beforehand, during normal operation:
 - The *key record* of an encrypted volume is its data key, encrypted with the keyring (`KeyRecordsRequest`).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 DELETED = (1 << 64) - 1

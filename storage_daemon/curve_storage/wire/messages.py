@@ -6,8 +6,6 @@ A chunk is a fixed-size piece of a volume, and is stored by one copyset (a Raft 
 is the credential of the daemons, as opposed to a client's token for one volume (see `token`).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from struct import Struct
 from struct import error as StructError

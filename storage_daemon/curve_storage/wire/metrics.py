@@ -3,8 +3,6 @@
 Incrementing a Prometheus counter would be too expensive for the per-request path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

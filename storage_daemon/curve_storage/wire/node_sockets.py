@@ -11,8 +11,6 @@ The name of a socket is the TCP address of its server, which is all that a clien
 working socket of that name uses TCP. Nothing here creates the directory: if it does not exist, there are no sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

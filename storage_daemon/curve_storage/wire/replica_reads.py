@@ -14,8 +14,6 @@ changes the replica's *stamp*, a random number. A client must know the stamp bef
 then includes whatever the event has brought. docs/adr/0017-nearest-replica.md has the reasons for this design.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -16,8 +16,6 @@ example, after eight replies of 1 MiB the bound is 8 MiB. The ninth reservation 
 read them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

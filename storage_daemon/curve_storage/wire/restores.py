@@ -10,8 +10,6 @@ therefore be repeated and delayed, and need no fencing.
 A block that a snapshot includes stays unrestored for that snapshot and its clones, until the fill arrives.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -14,8 +14,6 @@ expires, the connection stays open for a while and its requests are refused, so 
 A refusal with the request ID 0 concerns the connection itself, which the server then closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct
@@ -368,7 +366,7 @@ class ServerConnection(ReplyingConnection):
     def _hello(self, request_id: int, meta: Buffer) -> None:
         try:
             hello = _decode_hello(decrypt_hello(self.transport, meta))
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             self.refuse(_HELLO, request_id, InvalidArgument("malformed HELLO", todo="Upgrade the client"))
             self.close()
             return

@@ -10,8 +10,6 @@ A *layer* is a file with the blocks of a chunk that were written after a snapsho
 All requests go to the leader of the copyset `group`, and are idempotent. Replies are sent as the payload.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -6,8 +6,6 @@ The numbers are part of the protocol and must never be reused. An error class wi
 nearest numbered base class. A receiver that knows the error code in the meta still rebuilds the exact class.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.errors import CurveError, Internal, NotLeader, OldSequence, all_errors
@@ -102,6 +100,6 @@ def decode_error(status: int, meta: bytes | bytearray | memoryview) -> CurveErro
     """Rebuild the error in a reply. `status` selects the class if this version does not know the error's code."""
     try:
         body = _decode(meta)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return Internal(f"the peer answered with status {status} and an unreadable error body")
     return build_error(body, _CODE.get(status, "internal"))

@@ -10,8 +10,6 @@ discard a range before it stores other data there. A reader then never sees that
 `write_tickets` has the tickets for writes. They share `add_signature`, `is_signed` and `is_current` with these.
 """
 
-from __future__ import annotations
-
 import hmac
 from struct import Struct
 from typing import Final

@@ -11,8 +11,6 @@ The *TLS mode* says whether a connection may continue unencrypted after its hand
 permit that. A change of the mode closes the connections that it may affect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

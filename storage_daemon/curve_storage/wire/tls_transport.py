@@ -11,8 +11,6 @@ The layers of a connection are, from top to bottom: the data-plane protocol, `_T
 the two layers in the middle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -6,8 +6,6 @@ add a key and make it active, then remove the old key once its last token has ex
 connections whose token was signed with a key that has been removed.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

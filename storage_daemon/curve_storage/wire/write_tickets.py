@@ -15,8 +15,6 @@ The leader answers the write with a *receipt*, from which the issuer learns that
 durably, and with which checksum.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ not create there, and the kernel does not let it disable a controller that the s
 The `name` arguments are relative to that subtree. An empty name means the whole subtree.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

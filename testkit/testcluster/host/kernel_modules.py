@@ -1,7 +1,5 @@
 """Load the kernel modules that the test cluster needs and that a distribution's kernel does not load on demand."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

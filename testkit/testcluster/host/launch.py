@@ -6,8 +6,6 @@ The program is killed when its parent exits (PR_SET_PDEATHSIG), so no process of
 supervisor. This file is run by path and may use only the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os

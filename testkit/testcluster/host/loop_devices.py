@@ -6,8 +6,6 @@ attached under a node-only path on a file system that is no longer mounted anywh
 longer responds and only the stopped nodes had the device mounted.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

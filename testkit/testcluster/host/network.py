@@ -5,8 +5,6 @@ The control plane is 10.232.0.1, nodes start at 10.232.0.11, and the pods of nod
 static. A node is partitioned by setting its veth link down.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import dataclass

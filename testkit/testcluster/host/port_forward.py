@@ -4,8 +4,6 @@ A socket stays in the namespace in which it was created. One thread therefore en
 outgoing sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -45,7 +43,7 @@ class Forwarder:
     async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             there, away = await asyncio.wait_for(self._connect(), CONNECT_TIMEOUT)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             writer.transport.abort()
             return
         try:
@@ -74,5 +72,5 @@ async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> N
             await target.drain()
         if target.can_write_eof():
             target.write_eof()
-    except (OSError, ConnectionError):
+    except OSError, ConnectionError:
         target.transport.abort()

@@ -3,8 +3,6 @@
 The kubelet's eviction thresholds are shares of that disk, so they do not depend on how full the host's disk is.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

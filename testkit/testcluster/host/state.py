@@ -3,8 +3,6 @@
 The state file is updated as startup proceeds, so that a later command can clean up after a crash at any point.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

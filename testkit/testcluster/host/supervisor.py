@@ -12,8 +12,6 @@ The supervisor knows nothing about Kubernetes. It reads one JSON command per con
 Its children are killed when it exits, so the cluster never outlives it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Start the test cluster's supervisor and send commands to it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -5,8 +5,6 @@ their location below the data directory, and loop devices as described in `loop_
 state of the host and is idempotent.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

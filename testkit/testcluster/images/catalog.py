@@ -4,8 +4,6 @@ The Curve and workload images are built by `dockerfile`. An archive's file name 
 existing file is always up to date.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass

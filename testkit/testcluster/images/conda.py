@@ -4,8 +4,6 @@ The programs are written in Go and need at most the host's C library, so a packa
 Set $CURVE_CONDA_CHANNEL to the URL of a mirror to use it instead of conda-forge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform

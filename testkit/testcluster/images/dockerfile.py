@@ -5,8 +5,6 @@ host's Debian mirrors if it has any, and otherwise from mmdebstrap's default mir
 and pip configuration is passed as build secrets and never ends up in a layer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -5,8 +5,6 @@ rebuilt only when the toolchain, its go.mod, go.sum, sources or build flags chan
 they also run in images without a C library. Everything that Go downloads and compiles is below $CURVE_CACHE/go.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The layout and media types follow the OCI image specification 1.0.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

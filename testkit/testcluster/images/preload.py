@@ -1,7 +1,5 @@
 """Maintain the seed: a containerd image store into which each image is imported once, and which nodes hard-link."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess
@@ -87,7 +85,7 @@ class SeedImageStore:
             return {}
         try:
             listed: dict[str, str] = json.loads(self._list.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         return listed
 

@@ -1,7 +1,5 @@
 """Record which version of each program is in $CURVE_CACHE/bin, and replace programs atomically."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -27,7 +25,7 @@ class ProgramCache:
         """Return the key of an installed program, or None if the program or its stamp is missing."""
         try:
             stamp = json.loads((self._stamps / f"{name}.json").read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return stamp.get("key") if (self._bin / name).exists() else None
 

@@ -4,8 +4,6 @@
 library and Python. Compilation takes minutes, so the cache keeps the most recently used wheels.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

@@ -4,8 +4,6 @@ Tests poll the cluster several times a second. Starting kubectl each time would 
 the pods that they wait for.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections.abc import Sequence

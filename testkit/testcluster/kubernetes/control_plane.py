@@ -1,7 +1,5 @@
 """Generate the credentials and command lines of the Kubernetes control plane."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from testkit.testcluster.host import network

@@ -1,7 +1,5 @@
 """Generate the directories and daemon configuration of a test cluster node, whose PID 1 is `node_init`."""
 
-from __future__ import annotations
-
 import json
 import resource
 import shutil

@@ -8,8 +8,6 @@ or performance-sensitive data are bind mounts. The process then starts the node'
 and reaps orphans. Killing it powers the node off, because the kernel then kills its whole PID namespace.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Issue the test cluster's certificates, which are regenerated at every start."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 import ipaddress

@@ -3,8 +3,6 @@
 Each test runs this module as a program in new network, mount and PID namespaces, which end with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

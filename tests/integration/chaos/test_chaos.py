@@ -1,7 +1,5 @@
 """Run the chaos test with a fixed seed and with a random one, and test the cleanup after a killed run."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Harness for Raft hosts on loopback, each with its own server, connection pool and log directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Test Raft hosts in one process, with real sockets, threads and log files."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """Test the rebuild of a lost replica under steady writes, with real files and connections."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

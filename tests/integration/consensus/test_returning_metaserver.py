@@ -1,7 +1,5 @@
 """Test that a metadata replica catches up after an outage while clients keep writing, with real files and sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

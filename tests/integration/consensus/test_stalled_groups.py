@@ -1,7 +1,5 @@
 """Test that the shared log stays bounded under load while a group without quorum retains its entries."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -5,8 +5,6 @@ written, refused, stopping, lost and resigned. A "leading" event means that is_l
 before the check.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

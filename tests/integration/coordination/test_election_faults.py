@@ -4,8 +4,6 @@ The history in etcd must always show one leader at a time: in revision order the
 decrease, each term has one writer, and every acknowledged write is present.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

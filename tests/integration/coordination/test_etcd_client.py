@@ -1,7 +1,5 @@
 """Test EtcdClient, Election and GuardedStore against a real single-member etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

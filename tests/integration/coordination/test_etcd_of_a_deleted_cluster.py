@@ -1,7 +1,5 @@
 """Test etcd, with the operator's flags, when data of a deleted Curve cluster remains on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Test that the etcd snapshot reader returns the same values as the etcd that wrote the snapshot."""
 
-from __future__ import annotations
-
 import random
 from contextlib import aclosing
 from pathlib import Path

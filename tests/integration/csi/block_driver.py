@@ -1,7 +1,5 @@
 """The block driver as a process on a playground, called in the way that Kubernetes calls it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ The CSI controllers, their sidecars and the snapshot controller run as local pro
 accounts of their Deployments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Follow the guide for PVCs that restore themselves, with the real sidecars, drivers and daemons."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.proto import mds_pb2

@@ -1,7 +1,5 @@
 """Test how the CSI node service formats block devices under read errors, write errors and power loss."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Test the chart's class `curve-local` with the real provisioner. The test plays the kubelets and the scheduler."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_csi.spec import topology

@@ -1,7 +1,5 @@
 """Test local volumes through the block driver, with real daemons and mounts. The other node only has a chunkserver."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Recovery runs with the RBAC permissions of the chart. The kubelets and the sched
 shorter than in production.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Test how mounts made in the node service's mount namespace propagate to the kubelet."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

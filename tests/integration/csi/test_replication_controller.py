@@ -1,7 +1,5 @@
 """Test the replication controller at one site, with a real API server, real sidecars and a playground."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

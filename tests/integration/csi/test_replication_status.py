@@ -3,8 +3,6 @@
 The API server and its volume binder are real. No CSI controller runs, so the tests write the status.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

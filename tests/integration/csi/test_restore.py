@@ -1,7 +1,5 @@
 """Test `kubectl curve restore` for a block PVC and a shared PVC, with Helm, the real sidecars and real daemons."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run csi-sanity against the driver on a playground, for both the mount and block access types."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Test the StorageClass parameter `sectorSize` with real daemons and loop devices."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

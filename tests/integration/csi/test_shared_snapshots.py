@@ -1,7 +1,5 @@
 """Test snapshots, clones and backups of shared PVCs through the Kubernetes API, with real sidecars and daemons."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

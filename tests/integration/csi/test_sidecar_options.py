@@ -1,7 +1,5 @@
 """Test the options that the chart gives the CSI sidecars against the programs that `make tools` compiles."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """Test snapshots, clones and backups through the Kubernetes API, with the real sidecars and real storage daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

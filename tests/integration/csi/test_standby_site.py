@@ -1,7 +1,5 @@
 """Follow the guide for a standby site on two control planes, with real sidecars and daemons but without nodes."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

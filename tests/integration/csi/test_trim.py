@@ -1,7 +1,5 @@
 """Test that the node plugin's trims free chunks and shrink backups, with real daemons."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

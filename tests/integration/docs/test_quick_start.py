@@ -1,7 +1,5 @@
 """Run the commands of the playground tutorials in docs/tutorials exactly as they are written."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """Harness for running file system tests on a playground."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Fixtures that provide a shared playground with metaservers, and file systems that are mounted twice."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import itertools

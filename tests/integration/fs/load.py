@@ -7,8 +7,6 @@ mount while no file is open, and checks that the tree there is identical. The la
 the duration of the slowest in seconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import hashlib

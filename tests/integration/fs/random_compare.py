@@ -8,8 +8,6 @@ kernel's caches, and the later ones would be answered from them. Some descriptor
 and nothing that is written through a descriptor is flushed on purpose.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -6,8 +6,6 @@ Writers may be killed at any time and restarted with another seed. LOCAL is a di
 record what the file system has acknowledged.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

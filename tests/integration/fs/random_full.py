@@ -7,8 +7,6 @@ only after `write` has returned, so an accepted write may be lost, but then `fsy
 descriptor. Data that was rejected or reported as lost must never appear afterwards.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Read, write, lock and logging helpers for the programs of the randomized tests."""
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os

@@ -5,8 +5,6 @@ Usage: random_look.py SEED TREE
 The results are not checked here. If a stale one stays in the kernel's cache, the other program gets it.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

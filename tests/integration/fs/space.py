@@ -1,7 +1,5 @@
 """A file system whose claim (a directory with a quota) and object store can be filled by a test."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -5,8 +5,6 @@ Usage: sqlite_writer.py DATABASE FIRST_BATCH
 Prints "committed N" or "failed N" after each transaction.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sqlite3

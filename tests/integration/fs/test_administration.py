@@ -1,7 +1,5 @@
 """Test the `curve fs` commands, garbage collection of deleted data, and a real S3 server as the object store."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Test that the kernel's caches never serve data or attributes that are known to be stale."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Run the third-party suites pjdfstest and fsx on a mount. `make conformance-suites` builds them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Test that a write which has returned is seen on the other mount, however the file is handed over or read."""
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os

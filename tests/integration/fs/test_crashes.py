@@ -1,7 +1,5 @@
 """Test killed processes, lost disks and damaged objects: applications must see correct data or an error."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Test the file system's CSI driver as a separate process, calling it as the sidecars and the kubelet do."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

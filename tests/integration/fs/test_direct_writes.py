@@ -1,7 +1,5 @@
 """Test failing O_DIRECT writes."""
 
-from __future__ import annotations
-
 import errno
 import os
 

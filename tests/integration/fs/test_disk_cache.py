@@ -1,7 +1,5 @@
 """Test the disk cache of a real mount."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

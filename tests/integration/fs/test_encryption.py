@@ -1,7 +1,5 @@
 """Test encrypted file systems on real mounts, and search every file of the cluster for plaintext and keys."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
@@ -128,7 +126,7 @@ def keep(host_root: Path, kind: str, directory: Path) -> None:
     for path in host_root.glob(f"mounts/*/{kind}/*"):
         try:
             os.link(path, directory / f"{kind}-{path.stat().st_ino}")
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             continue
 
 

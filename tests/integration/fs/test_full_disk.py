@@ -1,7 +1,5 @@
 """Test a metaserver whose disk is filled by other data."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Test leases with real processes: changes must reach other mounts and survive crashes, and caches stay current."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

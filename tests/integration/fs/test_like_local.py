@@ -1,7 +1,5 @@
 """Compare system calls with the local file system, for every file type, as root, the owner and another user."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Test on real mounts that a tenant cannot bypass a quota with files that are unlinked but still open."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Test the maintenance worker, the trash and their how-to guides on real mounts."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

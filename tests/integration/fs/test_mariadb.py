@@ -1,7 +1,5 @@
 """MariaDB keeps exactly its committed transactions when its node is lost while its files are being compacted."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

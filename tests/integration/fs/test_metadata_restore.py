@@ -1,7 +1,5 @@
 """Test metadata backups, and a restore into an empty etcd while volumes and files are being written."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """Test a file system whose data is stored by an object server on a local disk."""
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

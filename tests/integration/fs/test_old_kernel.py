@@ -4,8 +4,6 @@ A data process learns the features of its connection from the keeper. The tests 
 later process uses it, and the kernel then behaves like an old one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

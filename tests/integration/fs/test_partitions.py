@@ -1,7 +1,5 @@
 """Test a file system with several metadata partitions on real mounts."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """Test POSIX semantics within one mount and between two mounts."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """PostgreSQL keeps exactly its committed transactions after crashes, a full claim and a full store."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Test that setuid, setgid and file capabilities are cleared in the same cases as on a local file system."""
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Test directory quotas, both through mounts and while the file system is not mounted."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

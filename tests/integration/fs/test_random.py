@@ -3,8 +3,6 @@
 CURVE_TEST_SEED repeats the operations of a run, though not its timing. CURVE_TEST_ROUNDS makes a run longer.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Test recovery after a node loses power, or loses both its descriptor keeper and a data process."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

@@ -1,7 +1,5 @@
 """Test a claim that keeps rewriting a file in a small volume-backed store. See `testkit.workloads.neighbour`."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.fs.admin import lifecycle, space

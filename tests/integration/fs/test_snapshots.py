@@ -1,7 +1,5 @@
 """Test snapshots and clones, and their how-to guide, on real mounts."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """SQLite keeps exactly its committed transactions, whichever mount recovers. WAL mode is limited to one mount."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import itertools

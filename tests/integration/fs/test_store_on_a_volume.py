@@ -1,7 +1,5 @@
 """Test a file system whose data is stored on one block volume by two object servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Follow the guide to adding, draining and tiering stores, on real mounts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """Let one tenant do at random whatever its PVCs allow, next to a neighbour in the same small store."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Test the commands `curve fs dump`, `import` and `fsck`."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Test ID-mapped mounts, which a container runtime makes of each volume of a pod with `hostUsers: false`."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import json

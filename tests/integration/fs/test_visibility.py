@@ -1,7 +1,5 @@
 """Test that a call on one mount sees every change that has returned on another, although its kernel caches metadata."""
 
-from __future__ import annotations
-
 import os
 import signal
 import struct

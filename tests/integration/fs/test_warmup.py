@@ -1,7 +1,5 @@
 """Test `curve fs warmup` on real mounts, as a process without capabilities, configuration or network."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Test a FUSE session on a real mount, serving an in-memory file from one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

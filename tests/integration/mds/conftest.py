@@ -1,7 +1,5 @@
 """Fixtures for real MDS processes on a real etcd, with fake chunkservers that listen on real data ports."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

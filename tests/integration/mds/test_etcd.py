@@ -1,7 +1,5 @@
 """Test the MDS's store contract in memory and on etcd, and its handling of corruption, TLS and the cluster ID."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid
@@ -96,7 +94,7 @@ async def until(check: Callable[[], Any], timeout: float = 40) -> Any:
     while True:
         try:
             found = await check()
-        except (OSError, CurveError):
+        except OSError, CurveError:
             found = None
         if found:
             return found

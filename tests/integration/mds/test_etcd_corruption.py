@@ -1,7 +1,5 @@
 """Flip bits in different records on each real etcd member, and test that the MDS repairs what it reads."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Test the MDS when etcd's quota or a pool's capacity is exhausted: reads continue, and writes resume later."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

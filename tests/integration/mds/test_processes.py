@@ -1,7 +1,5 @@
 """Test MDS processes: the volume lifecycle, failover under load, fencing, shutdown and an unavailable etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -1,7 +1,5 @@
 """Test role-based authorization on two real MDS processes, with TLS certificates issued as by the operator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

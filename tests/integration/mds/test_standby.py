@@ -1,7 +1,5 @@
 """Test that the tables of a standby MDS equal the contents of etcd when it takes over, whatever happened to etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Run `curve dashboard` for a playground, and switch its theme."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """The playground that the tests of this directory share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Inject real faults into a site. Each context manager removes its fault on exit and waits for a healthy cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

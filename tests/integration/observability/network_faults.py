@@ -1,7 +1,5 @@
 """Partition a site by dropping the loopback packets of its chunkservers' data ports."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run a real Prometheus that scrapes local daemons and evaluates the shipped alert rules."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

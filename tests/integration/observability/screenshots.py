@@ -1,7 +1,5 @@
 """Save every page of a loaded playground's dashboard in both themes, and a guide's picture: `make screenshots`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import mmap

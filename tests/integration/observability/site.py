@@ -1,7 +1,5 @@
 """A playground with every daemon, fault-injecting disks and an S3 server, and light workloads for it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import mmap

@@ -1,7 +1,5 @@
 """With a real Prometheus, each injected fault raises its alert, and a rolling upgrade raises none."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Test the dashboard's restores with a real API server and the chart's RBAC. A script stands in for `curve`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

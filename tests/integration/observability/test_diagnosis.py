@@ -1,7 +1,5 @@
 """`explain` names each injected fault as the first cause, and finds none in a healthy cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """For each injected incident, the first line of `curve doctor` and of the dashboard names the cause."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

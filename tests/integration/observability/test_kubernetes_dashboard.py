@@ -3,8 +3,6 @@
 Every name that belongs to the tenant "rival" contains that word, so one search finds any leak.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Follow the metrics of PVCs from the CSI controller to the /metrics pages of real daemons."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Every daemon exports valid metrics, and the alerts and Grafana dashboards use only series that really exist."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

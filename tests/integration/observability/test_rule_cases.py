@@ -1,7 +1,5 @@
 """Run `promtool` on the alert rules, with their real durations and the cases in rule_cases.yaml."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Use the dashboard in a real Chromium, against a playground under load."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Fixtures for the operator's tests, which share one control plane and must use unique object names in it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

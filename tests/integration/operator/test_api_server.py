@@ -1,7 +1,5 @@
 """Test the operator on a real control plane with simulated kubelets: spec fixes, adoption and deletion."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

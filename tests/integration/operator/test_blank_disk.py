@@ -1,7 +1,5 @@
 """Test a chunkserver pod's disk setup on real devices, including swapped devices and multiple paths to one disk."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

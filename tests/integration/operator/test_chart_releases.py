@@ -1,7 +1,5 @@
 """Test Helm releases that have only a cluster on a real API server: second releases and invalid changes."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the replacement of a cluster's credentials with a real API server, real daemons and a volume under I/O."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -3,8 +3,6 @@
 No CSI driver runs, so the tests bind the PVCs and mark the VolumeSnapshots as ready themselves.
 """
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Test the operator's PodDisruptionBudget with the evictions that `kubectl drain` requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Test on a real API server that two releases of the CSI drivers never share a host directory."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

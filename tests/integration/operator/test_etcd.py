@@ -4,8 +4,6 @@ Real etcd processes run with the operator's flags and certificates, and a real M
 without a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

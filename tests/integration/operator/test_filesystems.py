@@ -1,7 +1,5 @@
 """Test the file system lifecycle on a real control plane, with real daemons that use the operator's configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -4,8 +4,6 @@ strace records the processes, connections and files of the plugin and of kubectl
 their requests. No pod runs, so a script in front of the real kubectl supplies the output of `kubectl exec`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

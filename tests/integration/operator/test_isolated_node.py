@@ -1,7 +1,5 @@
 """After the guide's steps, a copied kubelet certificate gets nothing through the chart's DaemonSets."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Follow the guide's key commands on a real API server, whose policy must refuse other changes that drop a key."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Test `kubectl curve` against a real API server, on which no pod runs and so no MDS answers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test the permissions that the chart grants, on an API server that limits priority classes as GKE does."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Test the operator's resource use with many nodes, on a separate control plane. Run with -s to see the figures."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The tests act as the provisioner and the kubelet. e2e/tests/test_migration.py copies real data.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Test node certificates and file system publishing on a real API server, with the RBAC of the charts."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -4,8 +4,6 @@ As for a user, the newest dependencies are installed from the package index, and
 is tested by e2e/tests/test_dockerfile.py, and the site by tests/unit/docs/test_site.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

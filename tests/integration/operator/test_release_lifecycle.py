@@ -3,8 +3,6 @@
 The control plane has no kubelet, so the tests run each hook Job's command themselves, with the Job's service account.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Test `kubectl curve restore` against an API server. The test plays the part of the provisioner."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

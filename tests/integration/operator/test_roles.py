@@ -1,7 +1,5 @@
 """Test on a real API server who may create and change clusters and snapshots under the roles of the chart."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

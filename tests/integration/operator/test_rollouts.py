@@ -1,7 +1,5 @@
 """Test rollouts of a running cluster with the real operator and simulated daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A kubelet cannot pass a pod off as one of Curve's. The API server is real, and enforces NodeRestriction."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Test a change of `spec.tls.mode` with a real API server, real daemons and a volume under I/O."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

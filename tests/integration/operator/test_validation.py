@@ -1,7 +1,5 @@
 """Test which resources and edits a real API server accepts under the CRDs' validation rules."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Test chunkservers on PersistentVolumeClaims against a real API server and its StatefulSet controller."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the operator's watches of owned objects against a real API server."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Run snapshotclone instances in the test's process against a playground, with control over their requests."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

@@ -5,8 +5,6 @@ write is in flight, its block may hold the old or the new version. Once `Checker
 version is valid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import struct

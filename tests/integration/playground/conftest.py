@@ -1,7 +1,5 @@
 """Fixtures that run one playground per test module and check that it is removed completely."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Flip bits in the files of one chunkserver, one kind of on-disk structure at a time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

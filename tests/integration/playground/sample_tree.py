@@ -1,7 +1,5 @@
 """A directory tree with the kinds of file and attribute that a backup must preserve."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

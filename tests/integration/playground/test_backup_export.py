@@ -1,7 +1,5 @@
 """Back up encrypted PVCs to a real S3 server, destroy the cluster, and follow the guide to read them without it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Run the guide to backups against a real S3 server, destroying the cluster between the backup and the restore."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

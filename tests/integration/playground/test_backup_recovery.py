@@ -1,7 +1,5 @@
 """Attack a versioned bucket of a real S3 server, and recover its backups by the guide."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Back up, restore and collect with real S3 servers: versitygw and SeaweedFS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

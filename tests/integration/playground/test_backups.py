@@ -1,7 +1,5 @@
 """Test the snapshotclone service against a real cluster: backups, copies, REST, and faults at every step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

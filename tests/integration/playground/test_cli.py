@@ -1,7 +1,5 @@
 """Test the documented CLI workflow (create, attach, format, extend, detach), its errors and the playground."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Each chunk gets one small piece of data. That takes 16 MiB of the pool, but little of the real disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

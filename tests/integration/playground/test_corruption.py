@@ -1,7 +1,5 @@
 """Flip bits in every kind of chunkserver file under a verified workload, and test that the cluster repairs itself."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """Repeatedly kill all processes at random moments, and check that no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

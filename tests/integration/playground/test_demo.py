@@ -1,7 +1,5 @@
 """Run `curve playground demo`, which is what `make demo` runs, with and without root."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Run the guide to backups of shared files on real mounts and a real S3 server, and restore in a new cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Serve each disk with several real processes, and crash, drain and replace them under a verified workload."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Encrypt backups of data and metadata, rotate the key, and restore with nothing but the store and the keyring."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Use encrypted volumes with real processes, TLS and the CSI driver, and search all they leave behind for secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import gzip

@@ -1,7 +1,5 @@
 """Kill or pause individual processes under a verified workload, and print the longest I/O stall."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

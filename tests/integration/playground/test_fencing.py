@@ -1,7 +1,5 @@
 """Test that chunkservers reject late writes from a volume's previous node, based on the attachment epoch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Destroy a local disk under a mounted volume, and recover with the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Test that the snapshotclone service backs up the metadata, and that it can be restored without the service."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Replicate between two playgrounds with one backup store. CURVE_TEST_ROUNDS sets the number of failovers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

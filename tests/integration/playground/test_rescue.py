@@ -1,7 +1,5 @@
 """Erase two of three disks of real processes, and follow the advice of `curve doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

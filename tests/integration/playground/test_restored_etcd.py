@@ -1,7 +1,5 @@
 """Test that the MDS refuses to serve from an outdated etcd backup, and recovers with the current data."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

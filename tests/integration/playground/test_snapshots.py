@@ -1,7 +1,5 @@
 """Run the guide to snapshots, clones and rollback on a mounted ext4 file system."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

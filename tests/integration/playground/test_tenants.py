@@ -1,7 +1,5 @@
 """Let one tenant use its block PVCs at random through the CSI driver, and check that its neighbour notices nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

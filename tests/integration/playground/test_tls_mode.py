@@ -1,7 +1,5 @@
 """Change the TLS mode of a running cluster in both directions under a verified workload."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Upgrade and roll back a cluster under load, with daemons that run different builds."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """Fixtures for a test node: a descriptor keeper, a volume host and data processes backed by local files."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Waits for the tests of the database charts, whose checks each start a process."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ served itself. It then hangs in state D, and so does every sync(2) on the machin
 connection or the connection is aborted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

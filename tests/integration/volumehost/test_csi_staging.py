@@ -1,7 +1,5 @@
 """Test staging, unstaging and cleanup after failures in the CSI node service, with file-backed volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

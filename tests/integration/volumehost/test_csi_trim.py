@@ -1,7 +1,5 @@
 """Test how trims cope with restarts, unstaging and hung volumes, with file-backed volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test the handover of volumes between two volume hosts on a node, as during a pod replacement."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -53,7 +51,7 @@ class Pods:
         except urllib.error.HTTPError as refusal:
             with refusal:
                 return refusal.read().decode()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return "it does not listen"
         return ""
 

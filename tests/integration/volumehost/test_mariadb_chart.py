@@ -1,7 +1,5 @@
 """Test the chart curve-mariadb with real MariaDB servers and TLS, on directories instead of volumes."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import ExitStack
 

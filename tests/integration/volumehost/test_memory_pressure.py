@@ -4,8 +4,6 @@ When memory is short, the kernel writes dirty pages to the device and waits for 
 fill a small memory cgroup with dirty pages, which must drain.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Test the volume host against a playground: crashes, upgrades, fencing, a second writer, expansion and discard."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

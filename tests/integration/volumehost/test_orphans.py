@@ -3,8 +3,6 @@
 Such an orphan may hold the last copy of the FUSE descriptor, or may be long obsolete when it finally runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test the chart curve-postgres with real Patroni, PostgreSQL and Kubernetes API, on file-backed volumes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test a reboot without a drain, in which systemd stops the pods, the mounts and the network in no particular order."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

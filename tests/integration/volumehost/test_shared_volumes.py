@@ -1,7 +1,5 @@
 """Test a shared block volume on the loop devices of three volume hosts, and the requests of pods for its ownership."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

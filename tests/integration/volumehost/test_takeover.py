@@ -1,7 +1,5 @@
 """Test that a file system on a volume sees only a pause, never an error, when node processes die."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

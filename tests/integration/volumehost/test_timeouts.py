@@ -3,8 +3,6 @@
 The volume host runs in the test's process, so that its helper can be made slow. Everything else is real.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Test the volume host's attach, detach, resize, discard and NBD operations, including invalid requests."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Test that the volume host does not attach a volume with a property that only a newer version knows."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

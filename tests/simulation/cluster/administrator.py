@@ -1,7 +1,5 @@
 """Run a scenario of snapshot and clone operations as a client of a small simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, aclosing, suppress

@@ -6,8 +6,6 @@ unique number and the unit's address in each unit, so a read identifies the writ
 effect after a write of a newer writer, or after the volume was reattached.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

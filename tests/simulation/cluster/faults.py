@@ -4,8 +4,6 @@ Permanent damage stays within what the product promises to survive: one lost dis
 machine, but never both in one run.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ The operator and the driver are the real ones. This module models the API server
 *sidecar* (the external-snapshotter), which repeats each call to the driver until it has succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

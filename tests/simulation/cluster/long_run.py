@@ -5,8 +5,6 @@ administrators. Their timers then fire as if that time had passed. The MDS, the 
 so no lease expires, and each service keeps its term and its memory for the whole run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Declare disks of a simulated cluster lost, as `curve rescue` does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

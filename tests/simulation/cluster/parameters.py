@@ -3,8 +3,6 @@
 `NOT_DRAWN` disables kinds of fault that the current code does not survive.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Inject one fault that lasts for the whole load phase, and check that client I/O resumes quickly."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Before the loss, a volume is created that the backup lacks. The linearizability 
 checks that no ID is issued twice, and that the volume comes back as it was.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

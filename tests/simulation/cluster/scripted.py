@@ -1,7 +1,5 @@
 """A small simulated cluster under verified writes, which a test controls step by step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Run a whole cluster from one seed: apply load and faults, let it recover, then check the result."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import zlib
@@ -9,7 +7,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from crc32c import crc32c
 
@@ -33,7 +31,6 @@ _READY_WITHIN = 60.0
 _CALM_WITHIN = 120.0
 _LOAD_WITHIN = 400.0
 _run_counter = itertools.count()
-RunT = TypeVar("RunT", bound="ClusterRun")
 
 __all__ = ["EVENTS", "ClusterRun", "Violation", "execute_run", "run"]
 
@@ -331,7 +328,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> ClusterRun:
     return execute_run(lambda: ClusterRun(seed, events, focus), simulated)
 
 
-def execute_run(make: Callable[[], RunT], patches: Callable[[Any], Any]) -> RunT:
+def execute_run[RunT: "ClusterRun"](make: Callable[[], RunT], patches: Callable[[Any], Any]) -> RunT:
     """Create a run and execute it inside the context manager that `patches` returns for its world.
 
     Raises:
@@ -341,7 +338,7 @@ def execute_run(make: Callable[[], RunT], patches: Callable[[Any], Any]) -> RunT
         return _live(make(), patches)
 
 
-def _live(life: RunT, patches: Callable[[Any], Any]) -> RunT:
+def _live[RunT: "ClusterRun"](life: RunT, patches: Callable[[Any], Any]) -> RunT:
     seed = life.seed
     with patches(life.world):
         try:

@@ -1,7 +1,5 @@
 """Run the tasks of the snapshotclone service in the administrator's process, with a simulated object store."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ The client changes two volumes one block at a time, each change after the previo
 group of snapshots is consistent if it equals the state after one of these changes. It must then never change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

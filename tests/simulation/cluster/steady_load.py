@@ -1,11 +1,8 @@
 """Measure the longest write latency of a small simulated cluster during one persistent fault."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
@@ -20,10 +17,9 @@ COPYSETS = 6
 PAUSE = 0.25
 GROWS_EVERY = 2.0
 """The interval in seconds between writes to unallocated segments, which need the MDS."""
-T = TypeVar("T")
 
 
-async def retry_until_ready(request: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_ready[T](request: Callable[[], Awaitable[T]]) -> T:
     """Retry a request until it succeeds, because the cluster may still be starting."""
     while True:
         try:

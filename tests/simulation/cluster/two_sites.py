@@ -3,8 +3,6 @@
 A scenario is synchronous. Each of its calls runs in the administrator's process of one site, while both sites advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,11 +1,9 @@
 """Simulated clients that read, write and discard while volumes are reattached, expanded and deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
@@ -35,7 +33,6 @@ Block 3 is written in sectors, and large writes start at BULK.
 _MAX_BACKGROUND_OPERATIONS = 30
 _RECOVERY_INTERVAL = 0.2
 """The minimum mean interval between operations, in seconds, when no random faults are being injected."""
-T = TypeVar("T")
 
 
 class Volume:
@@ -292,7 +289,7 @@ class Director(ClientMachine):
         self._serial = 0
         self._floods = floods
 
-    async def persist(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry a call until it no longer fails with a transient error."""
         said = ""
         while True:

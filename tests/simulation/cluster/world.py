@@ -1,7 +1,5 @@
 """The machines of a simulated cluster, which run the real MDS, chunkserver and client code in one thread."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -6,8 +6,6 @@ contain every entry that the replica reported as durable, match the model's stat
 missing or corrupt chunks. Finally bits are flipped, and no read may return wrong data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """The crash sweep with a workload in which many writes bypass the WAL, and then are discarded, refused or truncated."""
 
-from __future__ import annotations
-
 import random
 
 from curve_storage.block.chunkserver.copyset import commands

@@ -1,7 +1,5 @@
 """The crash sweep with writes that bypass the WAL, on volumes that have snapshots and clones and are being restored."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field, replace

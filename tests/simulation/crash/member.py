@@ -1,7 +1,5 @@
 """One copyset replica on a simulated disk, without network or event loop, for the crash sweep to drive."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """A reference model of a copyset's contents after each log entry, written independently of the product."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 

@@ -3,8 +3,6 @@
 The model keeps a complete copy of the blocks for every snapshot, so it shares no logic with the product's layers.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Run a scenario of backups and restores as the administrator of a simulated file system without mounts."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Awaitable, Callable
 from typing import Any

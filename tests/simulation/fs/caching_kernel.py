@@ -12,8 +12,6 @@ The model follows fs/fuse in what matters for coherence:
 - An invalidation of pages waits for the reads and writes that use them, and writes back the changed ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -4,8 +4,6 @@ Each subject is something that a kernel or a mount caches, with a version that e
 changes it. All mounts look at it just before, to fill their caches, and again as soon as the change returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

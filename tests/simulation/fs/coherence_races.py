@@ -1,7 +1,5 @@
 """Scenarios in which a kernel still has a name or attributes cached when a fault keeps its mount from being told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

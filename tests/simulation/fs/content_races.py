@@ -1,7 +1,5 @@
 """Scenarios in which a mount has unsent writes to a file, or its kernel has the file's pages, when another uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Checkers for files with several writers: close-to-open consistency of pages and sizes, appends, and locks."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from dataclasses import dataclass, field

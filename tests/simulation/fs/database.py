@@ -3,8 +3,6 @@
 Like RocksDB without its WAL, it returns to the last flush after a crash, and it also flushes spontaneously.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left, insort
 from typing import Any

@@ -1,7 +1,5 @@
 """A workload in which the mounts alternately open a database that locks like SQLite in WAL mode and LMDB."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Scenarios in which a delegation is recalled or revoked while its holder has delayed writes or local locks."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

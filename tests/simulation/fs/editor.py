@@ -1,7 +1,5 @@
 """Reads, writes and locks through one handle of a file that all mounts use."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """A scenario in which exclusive access to a directory passes from one mount to another, as in a rolling update."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

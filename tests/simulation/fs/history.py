@@ -3,8 +3,6 @@
 Moments come from a counter instead of a clock, so any two events are strictly ordered.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A client that keeps using its token after its mount was released, and uses tokens for what they do not cover."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -5,8 +5,6 @@ open or a notification invalidates them. It caches no names or attributes, so it
 every reply is checked. `caching_kernel` adds those caches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Observe the metaservers' internal state, at each command and in their databases at the end of a run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

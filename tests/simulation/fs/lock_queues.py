@@ -1,7 +1,5 @@
 """A scenario in which waiters on three mounts must get a lock in order, despite a new leader and a dead waiter."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -3,8 +3,6 @@
 The script plays the worker with the real compactor and collectors. The ledger checks each of its commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

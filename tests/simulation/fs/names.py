@@ -8,8 +8,6 @@ mount reconnects, the missing changes may take effect then, in order; they must 
 succeeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from errno import EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTALE
 from itertools import combinations

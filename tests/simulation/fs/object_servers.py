@@ -1,7 +1,5 @@
 """Two real object servers on a volume of the simulated cluster, and a client that runs scenarios against them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial

@@ -8,8 +8,6 @@
 No synced file may be lost, and after every command each quota directory must be reachable from the root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """Extend `runtime.patches` for metaservers and mounts: RocksDB, the object store, /dev/fuse and more disk calls."""
 
-from __future__ import annotations
-
 import errno
 import io
 import mmap

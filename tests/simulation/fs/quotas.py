@@ -3,8 +3,6 @@
 Each mount works in a subdirectory of its own, so that it holds leases while the mounts compete for the quota.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """A scenario in which a lease is recalled while its journal has unsent changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.fs.protocol.model import ROOT_INO

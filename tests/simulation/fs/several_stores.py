@@ -1,7 +1,5 @@
 """An administrator who keeps adding and draining stores during the faults, and checks of where the objects are."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import ChainMap
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Some runs use block volumes at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import zlib

@@ -3,8 +3,6 @@
 Every restored snapshot must show a prefix of each mount's writes that includes those completed before it began.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

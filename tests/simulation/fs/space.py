@@ -1,7 +1,5 @@
 """Checks of compaction, of the space counters and of the objects that remain in the store."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable
 

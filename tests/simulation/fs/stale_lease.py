@@ -1,7 +1,5 @@
 """A scenario in which a partitioned mount must stop using its expired lease and report its rejected journal."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A scenario in which a partitioned mount must stop answering from its read lease before another mount may write."""
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.fs.protocol.model import ROOT_INO

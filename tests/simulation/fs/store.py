@@ -1,7 +1,5 @@
 """An object store on the simulated network. An unanswered request may have taken effect, or may do so much later."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

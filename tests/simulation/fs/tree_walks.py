@@ -1,7 +1,5 @@
 """A workload in which mounts change and remove whole trees, so that they lease inodes in advance."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """The maintenance workers of a simulated file system, and the settings that give them work in a short run."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Each node has one directory for namespace operations and one with long-lived fil
 in other nodes' directories with a probability that the seed determines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """The machines of a shared file system: metaservers, and nodes with a kernel, a data process and programs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Write the list of mutations to docs/development/mutations.md (`make docs`)."""
 
-from __future__ import annotations
-
 from testkit.docs.documents import ROOT
 from tests.simulation.mutations.registry import all_mutations
 

@@ -1,7 +1,5 @@
 """Mutations of the rules by which a leader sends writes to its slower follower in batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.consensus.host import append_batcher, follower_choice

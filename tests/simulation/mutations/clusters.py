@@ -1,7 +1,5 @@
 """Mutations that the whole-cluster simulations must detect from the clients' point of view."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutations that let a kernel answer from a stale cache, which the scripted coherence scenarios must detect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partialmethod
 from typing import Any

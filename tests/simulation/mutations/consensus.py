@@ -1,7 +1,5 @@
 """Mutations of the Raft implementation, which the Raft group simulation must detect."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutations of the rules that protect the payloads which go straight to chunk files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

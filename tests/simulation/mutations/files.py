@@ -1,7 +1,5 @@
 """Mutations of the shared file system, which the file system simulation must detect."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutations of the way in which copysets keep track of the blocks that an instant restore has yet to fill."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

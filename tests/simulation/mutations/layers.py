@@ -1,7 +1,5 @@
 """Mutations of the data plane of volume snapshots and clones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

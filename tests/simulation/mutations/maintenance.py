@@ -1,7 +1,5 @@
 """Mutations of compaction, of file system snapshots, and of the collection of garbage and orphaned objects."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

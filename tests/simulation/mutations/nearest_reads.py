@@ -1,7 +1,5 @@
 """Mutations of the rules that keep reads from the nearest replica linearizable."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutations of the object server, which the scenarios of test_object_servers.py must detect."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutations that make the protection of PVCs stop, keep wrong data, or use ever more space."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_operator.controllers.snapshot_schedule import retention, runs

@@ -4,8 +4,6 @@ A mutation patches the product for one test. `scenarios/test_mutations.py` verif
 it passes without the mutation. `make docs` lists the mutations in docs/development/mutations.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

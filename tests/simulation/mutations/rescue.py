@@ -1,7 +1,5 @@
 """Mutations of the rescue from a minority of replicas."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutations of the ownership and the reads of shared block volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.block.client.segment_lookup import SegmentLookup

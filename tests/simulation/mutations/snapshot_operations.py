@@ -1,7 +1,5 @@
 """Mutations of the way in which the MDS takes and restores snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

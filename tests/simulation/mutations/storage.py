@@ -1,7 +1,5 @@
 """Mutations of the WAL, checkpoints, chunk files, writer table and Raft snapshots, which crash sweeps must detect."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutations of the direct writes of mounts, which the scenarios of test_direct_writes.py must detect."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

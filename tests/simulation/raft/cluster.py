@@ -1,7 +1,5 @@
 """Simulate a Raft group in virtual time, with network, disk and clock faults derived from one seed."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque
@@ -264,13 +262,13 @@ class Simulation:
             voters = tuple(sorted(rng.sample(sorted(self.nodes), len(self.members))))
             try:
                 node.group.raft.change_members(voters, node.now())
-            except (NotLeader, FailedPrecondition):
+            except NotLeader, FailedPrecondition:
                 return
             self._touched(node)
         elif fault == "transfer":
             try:
                 node.group.raft.transfer(rng.choice(sorted(self.nodes)), node.now())
-            except (NotLeader, FailedPrecondition):
+            except NotLeader, FailedPrecondition:
                 return
             self._touched(node)
         elif fault == "resign" and rng.random() < 0.3:

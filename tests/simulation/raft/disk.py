@@ -1,7 +1,5 @@
 """An in-memory disk that loses or tears unsynced writes in a crash."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

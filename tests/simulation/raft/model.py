@@ -5,8 +5,6 @@ matching), so finding one committed entry in a leader's log proves that all earl
 completeness).
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any
 

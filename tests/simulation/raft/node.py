@@ -1,7 +1,5 @@
 """One member of a simulated Raft group: a real engine and WAL with a simulated clock and disk."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

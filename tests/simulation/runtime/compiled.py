@@ -4,8 +4,6 @@
 builds them. Compilation does not change the outcome of a seed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ as a prefix, in some sectors or not at all. Of the unsynced directory changes a 
 system: syncing a directory makes all changes up to its last one durable. Bits can be flipped silently.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os as real_os

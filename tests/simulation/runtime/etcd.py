@@ -3,8 +3,6 @@
 Its process can be killed. Acknowledged changes survive, and lease timers restart, as after an etcd leader change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A file on a simulated disk, with its cached pages, durable pages and unsynced writes."""
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

@@ -5,8 +5,6 @@ between any two callbacks or file operations. A killed process runs no more code
 submitted to threads runs later on the same loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random
@@ -320,7 +318,7 @@ class ProcessLoop:
                     process.step()
                 try:
                     call.context.run(call.callback, *call.args)
-                except (KeyboardInterrupt, SystemExit):
+                except KeyboardInterrupt, SystemExit:
                     raise
                 except BaseException as error:
                     self.call_exception_handler({"message": f"in {call.callback!r}", "exception": error})

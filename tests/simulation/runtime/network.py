@@ -4,8 +4,6 @@ Links are directed: if (a, b) is cut, nothing from a reaches b. Data sent meanwh
 as with TCP retransmission. Data-plane frames may be delivered again later, between two other frames.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """The replacement for the `os` module in simulated processes, backed by the simulated disks."""
 
-from __future__ import annotations
-
 import errno
 import os as real_os
 import random

@@ -3,8 +3,6 @@
 All other product code runs unmodified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -4,8 +4,6 @@ A call is delayed while its link is cut, and refused while no server listens. If
 call fails and the caller cannot know whether it took effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

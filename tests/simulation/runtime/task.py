@@ -1,7 +1,5 @@
 """Asyncio tasks whose iteration order in a set is the same in every run."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -1,7 +1,5 @@
 """Test the PVCs that restore themselves, with both CSI controllers on a cluster that has a former cluster's bucket."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

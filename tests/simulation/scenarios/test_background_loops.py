@@ -1,7 +1,5 @@
 """Faults that last longer than the limit for a hung loop make no daemon fail its liveness probe, but a hang does."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

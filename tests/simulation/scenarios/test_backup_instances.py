@@ -1,7 +1,5 @@
 """Test backups and restores whose transfers are shared by three instances, of which some die, hang or are cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Test the limit on a namespace's backups with real volumes and directories. Its unit tests cover the rules."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.errors import FailedPrecondition

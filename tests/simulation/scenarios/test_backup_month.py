@@ -5,8 +5,6 @@ fault may begin or end, and all PVCs must then become protected before the next 
 `long_run` skips the rest of that hour, so there are only a few replication points in it.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Test that production outranks its backup, with the real MDS, chunkservers and client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Test the tasks of the snapshotclone service with the real MDS, chunkservers and client."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

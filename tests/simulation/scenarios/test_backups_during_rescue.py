@@ -1,7 +1,5 @@
 """Test backups and restores across a rescue in which the survivor has missed writes."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Test backups of volumes whose data has yet to arrive from another backup, after snapshots, clones and rollbacks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing

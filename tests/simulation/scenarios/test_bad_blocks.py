@@ -1,7 +1,5 @@
 """Test backups, restores, copies and replication of a volume with a block of which no replica is intact."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that a leader sends sequential writes to its slower follower in batches, and that no write suffers for it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Test the clones and the background work of the MDS that are unfinished when a lagging survivor takes over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

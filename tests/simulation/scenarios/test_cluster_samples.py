@@ -1,7 +1,5 @@
 """The daemons start from the samples of every version. See "Samples" in docs/development/formats.md if one fails."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ A failure shows its seed and the last 100 events; `SIM_BASE=<seed> SIM_SEEDS=1` 
 operations and faults, and one for each rare kind of fault. For more, set SIM_SEEDS=1000 SIM_BASE=5000.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

@@ -4,8 +4,6 @@ A failure shows its seed; `SIM_BASE=<seed> SIM_SEEDS=1` reproduces it. CI runs 1
 `make sim SEEDS=100000`. Seeds that failed in the past are listed in failed_seeds.txt.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the block driver's controller in a simulated cluster that has a local pool."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 from typing import Any

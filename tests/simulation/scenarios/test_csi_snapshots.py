@@ -1,7 +1,5 @@
 """Test snapshots, clones and backups through the file system's CSI controller, on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress

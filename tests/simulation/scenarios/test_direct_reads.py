@@ -1,7 +1,5 @@
 """Test reads with tickets against real object servers and chunkservers: attacks, faults and the fallback to GET."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable
@@ -104,7 +102,7 @@ class Tenant:
                 channel = self.channels.channel(f"{name}:{part.address.partition(':')[2]}")
                 try:
                     return bytes((await channel.call(MessageType.TICKET_READ, meta, timeout=60)).payload)
-                except (NotLeader, Unavailable):
+                except NotLeader, Unavailable:
                     await asyncio.sleep(0.1)
 
 

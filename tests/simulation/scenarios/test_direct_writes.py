@@ -1,7 +1,5 @@
 """Test writes with tickets against real object servers and chunkservers: attacks, faults and the fallback to PUT."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator
@@ -126,7 +124,7 @@ class Mount:
                 channel = self.channels.channel(f"{name}:{part.address.partition(':')[2]}")
                 try:
                     return bytes((await channel.call(MessageType.TICKET_WRITE, meta, data, timeout=60)).meta)
-                except (NotLeader, Unavailable):
+                except NotLeader, Unavailable:
                     await asyncio.sleep(0.1)
 
     async def commit(self, upload: Upload, receipt: bytes) -> None:

@@ -1,7 +1,5 @@
 """Test backups of quota directories with the real snapshotclone tasks, MDS, metaservers and maintenance worker."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

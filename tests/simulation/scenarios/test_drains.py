@@ -1,7 +1,5 @@
 """Test that drains complete, and that no chunkserver is retired while a copyset needs it."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """Test encrypted file systems with the real MDS, metaservers, maintenance worker and snapshotclone service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Test encrypted volumes with the real MDS, chunkservers, clients, CSI controller and snapshotclone service."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -1,7 +1,5 @@
 """Test the remedies for tasks that wait for a bucket, a site or space that never comes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test large writes that bypass the WAL, with power losses and with followers that need them later."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator

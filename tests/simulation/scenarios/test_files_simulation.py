@@ -3,8 +3,6 @@
 A failure shows its seed; `python -m tests.simulation.run_seeds --kind files --seed <seed>` reproduces it.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections import Counter

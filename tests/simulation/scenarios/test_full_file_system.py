@@ -1,7 +1,5 @@
 """Test a chunkserver whose file system is filled by another program."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster.scripted import scripted
 
 

@@ -3,8 +3,6 @@
 Each write is acknowledged, or waits with the reason shown in the cluster's status. All resume when a volume is deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test Raft leadership under steady load when the leader's disk hangs or all disks are slow."""
 
-from __future__ import annotations
-
 from curve_storage.errors import NotLeader
 from tests.simulation.raft.cluster import Simulation
 

@@ -1,12 +1,9 @@
 """Test that a client cannot use its own volume's token to read or change the chunks of other volumes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -26,7 +23,6 @@ from tests.simulation.cluster import restore
 from tests.simulation.cluster.scripted import Script, drain, scripted
 from tests.simulation.cluster.steady_load import retry_until_ready
 
-T = TypeVar("T")
 SECRET = b"precious" * (BLOCK_SIZE // 8)
 
 
@@ -40,7 +36,7 @@ def refused(*errors: type[CurveError]) -> Iterator[None]:
     raise AssertionError("a hostile request was accepted")
 
 
-def perform(script: Script, scenario: Callable[[Script, Cluster], Awaitable[T]]) -> T:
+def perform[T](script: Script, scenario: Callable[[Script, Cluster], Awaitable[T]]) -> T:
     """Run a scenario on the client's machine. Afterwards, the script's verified writes must continue."""
     results: list[T] = []
 
@@ -53,7 +49,7 @@ def perform(script: Script, scenario: Callable[[Script, Cluster], Awaitable[T]])
     return results[0]
 
 
-def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, copysets: int = 1) -> T:
+def run[T](scenario: Callable[[Script, Cluster], Awaitable[T]], *, copysets: int = 1) -> T:
     with scripted(3, copysets) as script:
         return perform(script, scenario)
 

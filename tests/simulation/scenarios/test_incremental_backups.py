@@ -1,7 +1,5 @@
 """A backup reads only what has changed since the previous one, and yet restores exactly."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator
@@ -79,7 +77,7 @@ class History:
         """Discard all free space in the first two chunks."""
         used = [place for place in PLACES if any(self.blocks[place])]
         starts = [0, *(place + BLOCK_SIZE for place in used)]
-        await self.discard(*map(range, starts, [*used, 2 * CHUNK_SIZE]))
+        await self.discard(*map(range, starts, [*used, 2 * CHUNK_SIZE], strict=True))
 
     async def back_up(self) -> None:
         self.backups.append(await self.service.back_up(self.path, self._make_name()))

@@ -1,7 +1,5 @@
 """Test volumes that are used while they are being restored, with the real MDS, chunkservers, client and service."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

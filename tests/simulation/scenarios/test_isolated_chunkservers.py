@@ -1,7 +1,5 @@
 """Test that a chunkserver that sends no heartbeats is replaced, even if it is otherwise active."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test local pools beside a replicated one: lost, returning and damaged disks, and declaring them lost."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

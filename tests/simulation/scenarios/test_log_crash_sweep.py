@@ -4,8 +4,6 @@ Across all groups, the recovered state must match some record between the last b
 written. Entries appended after recovery must survive as well.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable

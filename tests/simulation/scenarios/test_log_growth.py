@@ -1,7 +1,5 @@
 """Test that a full WAL grows beyond its limit only if no space is about to become free."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, call
 

@@ -1,7 +1,5 @@
 """Test a disk that hangs for a long time while its chunkserver stays responsive."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.consensus.host.peers import NOTICE_RETENTION_SECONDS

@@ -1,7 +1,5 @@
 """Test copysets without a surviving replica: their data fails with an error and is reported, and nothing waits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Test that copysets that have lost their majority do not delay the I/O of the other copysets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster import simulation

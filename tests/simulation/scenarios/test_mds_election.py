@@ -1,7 +1,5 @@
 """Test the timing of the MDS election with the default lease: no two leaders at once, and no needless takeover."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 

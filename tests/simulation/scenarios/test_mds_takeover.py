@@ -1,7 +1,5 @@
 """Test the takeover by a standby MDS, and the readiness of one that could not load the metadata."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.coordination.etcd import EtcdClient

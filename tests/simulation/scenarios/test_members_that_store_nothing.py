@@ -1,7 +1,5 @@
 """Test that a member that sends heartbeats but persists nothing is reported and can be removed."""
 
-from __future__ import annotations
-
 import copy
 from unittest import mock
 

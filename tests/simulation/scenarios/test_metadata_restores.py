@@ -1,7 +1,5 @@
 """Test restores of the metadata that lose a copyset, and restores after random operations that may be interrupted."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

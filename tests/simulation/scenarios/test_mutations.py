@@ -1,7 +1,5 @@
 """Apply each mutation in turn and require its checker to detect it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster import simulation

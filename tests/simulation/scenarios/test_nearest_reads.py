@@ -1,7 +1,5 @@
 """Test reads from the nearest replica, with the real MDS, chunkservers and client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Test creating, expanding, attaching and first writing volumes while one of three disks is permanently down."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

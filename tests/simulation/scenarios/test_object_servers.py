@@ -1,7 +1,5 @@
 """Test the real object servers in the simulated cluster: persistent faults, random faults and an index rebuild."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

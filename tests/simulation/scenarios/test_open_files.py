@@ -1,7 +1,5 @@
 """Test a cluster whose chunkservers have to open chunk files all the time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Run the scenario of `tests.simulation.fs.partitions`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.fs import partitions

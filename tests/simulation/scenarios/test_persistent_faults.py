@@ -1,7 +1,5 @@
 """Test that one small persistent fault does not stop I/O. `pytest -s` prints the longest write latency."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

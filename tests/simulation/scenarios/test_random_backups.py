@@ -5,8 +5,6 @@ each block of a volume that is written and read throughout, while an instant res
 are applied to the backups of shared files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

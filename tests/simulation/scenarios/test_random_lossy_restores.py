@@ -1,7 +1,5 @@
 """Test random sequences of writes, snapshots, clones, and restores of the metadata that may lose a copyset."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import ExitStack

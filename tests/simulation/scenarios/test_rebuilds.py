@@ -1,7 +1,5 @@
 """Test that rebuilds complete under steady writes, despite unresponsive or full chunkservers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test replication between two clusters, with the real service, MDS, chunkservers and client."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Test that a volume which cannot take part in the points of its group holds up no other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

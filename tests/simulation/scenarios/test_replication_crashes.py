@@ -1,7 +1,5 @@
 """Test a replication through changes of its volume and its key that coincide with failures of the standby."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.crypto.encryption import Sealer

@@ -1,7 +1,5 @@
 """Test that idle volumes get no new points, and that no write goes unnoticed because of that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that changes of the keyring at either site neither stop a replication nor make a copy unreadable."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

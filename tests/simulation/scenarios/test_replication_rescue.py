@@ -1,7 +1,5 @@
 """Test replication across a rescue at either site, in which the survivor has missed writes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 Set CURVE_RESCUE_SEEDS to a list such as "8,9,10" to run other seeds.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Test replication through events that overlap: role changes, lost volumes, rollbacks, restores and old states."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

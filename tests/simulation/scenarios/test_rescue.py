@@ -1,7 +1,5 @@
 """Test `curve rescue`: lagging survivors, interruptions at every step, and lost disks that return."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import stat

@@ -1,7 +1,5 @@
 """Test that a restore outlasts the deletion of its backup, and a bucket that wrongly reports objects as missing."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Test restores of metadata that predates a change: of the disks and pools, or one that a survivor has missed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

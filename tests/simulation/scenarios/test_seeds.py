@@ -1,7 +1,5 @@
 """Run fixed seeds, new seeds and seeds that failed in the past, and test how the seed runner resumes and reports."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

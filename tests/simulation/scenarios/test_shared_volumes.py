@@ -1,7 +1,5 @@
 """Test volumes that are attached to several nodes, with the real MDS, chunkservers and client."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

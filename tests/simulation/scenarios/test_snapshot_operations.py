@@ -1,7 +1,5 @@
 """Test snapshots, clones and rollback with the real MDS, chunkservers and client, also with a fault at every step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Test that the block driver takes the snapshots and backups of a set at one instant, on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Test the accounting of space with the real MDS, chunkservers and client."""
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.proto import mds_pb2

@@ -3,8 +3,6 @@
 The limits are in simulated seconds. `make bench NAME=stalls` measures the same with real processes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

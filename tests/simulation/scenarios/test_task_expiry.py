@@ -1,7 +1,5 @@
 """Test how the snapshotclone service removes the records of ended tasks, with a real MDS and etcd."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the block client against chunkservers that are reachable but reply that they are unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that every field of `VolumeProperties` follows a volume's data on each path that the data can take."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Test volumes that end within a chunk and a segment, on each path that their data can take."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 

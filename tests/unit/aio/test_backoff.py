@@ -1,7 +1,5 @@
 """Tests for the delays of retry loops."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.aio.backoff import Backoff

@@ -1,7 +1,5 @@
 """Test eager coroutines, which behave like tasks but create a task only if they suspend."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that a caller with many requests delays only its own."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

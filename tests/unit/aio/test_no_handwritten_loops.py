@@ -3,8 +3,6 @@
 A hand-written loop ends silently at its first unexpected exception, and no probe notices when it hangs.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Test background loops, and what the health endpoint and the metrics say about them, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

@@ -1,7 +1,5 @@
 """Test the dictionary that consists of shards."""
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.aio.sharded_dict import ShardedDict

@@ -1,7 +1,5 @@
 """Test that a sweeper runs one loop, and only while its table has entries."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests for task sets and for the two ways of running coroutines concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the baseline data path is a fair comparison: acknowledged writes are on two replicas."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The documentation's charts show the recorded results."""
 
-from __future__ import annotations
-
 from bench.harness import chart
 
 

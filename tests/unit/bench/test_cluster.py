@@ -1,7 +1,5 @@
 """Tests for cleaning up benchmark workspaces, including those left by killed runs."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

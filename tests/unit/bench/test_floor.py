@@ -1,7 +1,5 @@
 """Tests that the replicators of the floor benchmark are a fair comparison: they store and return what is written."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from pathlib import Path

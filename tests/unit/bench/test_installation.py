@@ -1,7 +1,5 @@
 """Tests for the table that compares the requests of an installation with its usage."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.scale.installation import Usage, table

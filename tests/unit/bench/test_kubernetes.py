@@ -1,7 +1,5 @@
 """Tests for parsing a Kubernetes watch stream and timing its events."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Tests for the benchmark of an MDS with many chunkservers."""
 
-from __future__ import annotations
-
 from bench.scale.many_chunkservers import measure
 from testkit.mds.fake_cluster import Size
 

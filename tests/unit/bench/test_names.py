@@ -1,7 +1,5 @@
 """Test the names of `make bench NAME=...`."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 

@@ -1,7 +1,5 @@
 """Tests for measuring request latency and I/O stalls, and for evaluating goals."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

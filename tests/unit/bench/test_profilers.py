@@ -1,7 +1,5 @@
 """Tests for parsing the output of perf, py-spy and /proc."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `bench.quick_start`, which times `make demo`, `make up` and `make test` on two commits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

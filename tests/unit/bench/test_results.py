@@ -1,7 +1,5 @@
 """Tests for benchmark results: goals, ratios, tables, the history file and comparisons."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

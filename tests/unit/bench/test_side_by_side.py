@@ -1,7 +1,5 @@
 """Test the selection of jobs, the verdicts and the measurements of `bench.side_by_side`."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Test that the jobs of the block benchmarks reach the whole volume, and only its written blocks."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The database charts render safe and consistent objects, and reject values that would not work."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

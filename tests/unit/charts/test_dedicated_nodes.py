@@ -1,7 +1,5 @@
 """With values-dedicated-nodes.yaml, no pod that can run on another node has access to a secret of the whole cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 tests/integration/operator/test_least_privilege.py checks that a real API server accepts the results.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import re

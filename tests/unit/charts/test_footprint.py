@@ -1,7 +1,5 @@
 """Tests for the resource requests of the default installation."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from typing import Any

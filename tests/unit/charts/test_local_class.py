@@ -1,7 +1,5 @@
 """Tests for what the chart derives from a local pool."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The alert rules and Grafana dashboards are complete and current, and the chart installs them."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that the chart's pods fit the nodes and the version of Kubernetes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

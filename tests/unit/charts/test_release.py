@@ -1,7 +1,5 @@
 """Tests for the chart `curve` as a whole: its values files, images and hooks, and its use by other tools."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests for the chart's values schema and for the objects that each of its parts renders."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

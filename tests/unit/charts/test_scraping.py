@@ -1,7 +1,5 @@
 """The PodMonitors keep the labels of PVCs, identify each target and reach the CSI sidecars."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.charts.test_render import pods, render

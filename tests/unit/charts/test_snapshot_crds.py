@@ -1,7 +1,5 @@
 """Test that the snapshot CRDs never become part of a release, from which a rollback could delete them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the objects through which backup programs reach changed-block tracking."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

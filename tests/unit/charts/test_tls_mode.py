@@ -1,7 +1,5 @@
 """Test that the pods of the drivers get the cluster's TLS mode."""
 
-from __future__ import annotations
-
 from curve_storage.startup.tls_mode import FILE_NAME
 from tests.unit.charts.test_render import render
 

@@ -1,7 +1,5 @@
 """Tests for the XFS StorageClass that the chart creates next to the ext4 one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test how `curve backup create` handles a snapshot that outlasts the call."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that run CLI commands in this process, against the real MDS services on an in-memory cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests for the requests and output of CLI commands, against a fake MDS."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests for resolving the path in `curve volume detach`. The volume host knows only the path at attach time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that errors name the input that the user gave or omitted."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that `key generate`, `rotate` and `merge` create a private keyring and never lose a key."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

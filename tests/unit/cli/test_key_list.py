@@ -1,7 +1,5 @@
 """Test that `curve key list` calls a key unused, and `prune` removes it, only if all its uses were counted."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from pathlib import Path

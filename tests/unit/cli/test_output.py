@@ -1,7 +1,5 @@
 """Tests for output formats, exit statuses and argument validation."""
 
-from __future__ import annotations
-
 import json
 import sys
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """The help of `curve` fits on one screen, and `--help-all` has the rest."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

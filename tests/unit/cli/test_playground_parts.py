@@ -1,7 +1,5 @@
 """Tests for the playground's process tracking, state file and port selection."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

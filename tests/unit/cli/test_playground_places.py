@@ -1,7 +1,5 @@
 """Tests for a playground with custom addresses, network namespaces and data directories."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

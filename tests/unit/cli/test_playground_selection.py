@@ -1,7 +1,5 @@
 """Tests for choosing a playground and its size on the command line, and for the checks of the demo."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Tests that the `curve` commands which errors, health reasons and help texts recommend really exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test the installed programs while the packages of the extra `server` cannot be imported."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Test that the compiled modules are the ones that run, and that they are suitable for mypyc."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Run the members of one Raft group in one process, with real engines and WALs and a manual clock."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Drive a shared WAL in a real directory synchronously, in place of the Raft host and its threads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.consensus.api import Membership

@@ -1,7 +1,5 @@
 """A Raft group whose messages, disks and clocks advance only under a test's control."""
 
-from __future__ import annotations
-
 import random
 
 from curve_storage.consensus.api import Membership, Role

@@ -1,7 +1,5 @@
 """Test that a member continues from its log after abandoning a Raft snapshot install."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.unit.consensus.engine_harness import Lab

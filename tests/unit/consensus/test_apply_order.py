@@ -1,7 +1,5 @@
 """Test that a follower does what its leader waits for before it applies entries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.unit.consensus.engine_harness import Lab

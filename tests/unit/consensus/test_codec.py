@@ -1,7 +1,5 @@
 """Test the encoding of Raft batches, memberships and WAL record headers, and the expiry of peer notices."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any
@@ -114,7 +112,7 @@ def test_decoding_garbage_raises_only_invalid_argument_or_corruption() -> None:
         try:
             decode_header(cut)
             decode(cut, memoryview(data))
-        except (InvalidArgument, Corruption):
+        except InvalidArgument, Corruption:
             pass
 
 

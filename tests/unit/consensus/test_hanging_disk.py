@@ -1,7 +1,5 @@
 """Test that a process with a hung disk transfers all leadership, and accepts none until the disk recovers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.consensus.api import Role

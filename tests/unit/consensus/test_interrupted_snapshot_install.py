@@ -1,7 +1,5 @@
 """Test a crash after the state machine installed a Raft snapshot but before the WAL recorded it."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test that a Raft snapshot's sender retains later entries until the receiver has had time to fetch them."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

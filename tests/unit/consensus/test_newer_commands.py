@@ -1,7 +1,5 @@
 """Test mixed-version groups: an older member halts safely at a command that it does not know."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

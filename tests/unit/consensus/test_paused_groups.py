@@ -1,7 +1,5 @@
 """Test that a member whose state machine is paused keeps appending entries and applies them later."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.unit.consensus.engine_harness import GROUP, Lab

@@ -1,7 +1,5 @@
 """Test how a leader reads entries back from the WAL for followers that lag."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test Raft membership changes, snapshots, flow control and hibernation, one step at a time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

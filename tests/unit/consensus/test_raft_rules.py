@@ -1,7 +1,5 @@
 """Test Raft's rules for durability, elections, leases and reads, one step at a time."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Test that recycling unused WAL segments in the background is crash-safe."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Test the shared WAL in a real directory: recovery, segment release, corruption and a full log."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the timer of the Raft host."""
 
-from __future__ import annotations
-
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.host.ticker import Ticker
 

@@ -3,8 +3,6 @@
 Each group must either recover exactly what it acknowledged, or be marked corrupt with the location reported.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Callable

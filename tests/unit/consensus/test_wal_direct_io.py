@@ -1,7 +1,5 @@
 """Test large writes to the write-ahead log, which bypass the page cache, on a real file system."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Test that the WAL keeps track of entries with external payloads when it relocates and recovers them."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Test relocating long-lived entries to the end of the WAL in steps, while other groups write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that WAL batches are written in order: on the event loop if the disk is fast, otherwise in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Test the etcd client's helpers, and the timing of leader election against a fake etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Test the choice of the backup from which a PVC restores itself, and the cost of listing the backups."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for the collection of snapshot requests into sets."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

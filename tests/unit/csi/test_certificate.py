@@ -1,7 +1,5 @@
 """Tests for renewing and storing node certificates, and for finding where file systems are published."""
 
-from __future__ import annotations
-
 import base64
 import json
 from datetime import UTC, datetime, timedelta

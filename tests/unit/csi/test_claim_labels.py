@@ -1,7 +1,5 @@
 """Tests for choosing the PVC labels of volumes from their PersistentVolumes."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Test which PVCs the controller records in their PersistentVolumes."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

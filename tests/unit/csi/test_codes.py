@@ -4,8 +4,6 @@ The tables follow external-provisioner 6.3 (library 13.0), external-attacher 4.1
 1.36. For delete, unpublish, unstage and queries, callers check only whether the call failed.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the CSI controller and its request log over real gRPC, with a fake MDS."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for a process that serves both CSI drivers."""
 
-from __future__ import annotations
-
 import tempfile
 
 import pytest

@@ -1,7 +1,5 @@
 """Test when the file system driver keeps and releases its exclusive access, with a simulated mount table."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock
 

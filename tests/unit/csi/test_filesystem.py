@@ -1,7 +1,5 @@
 """Tests for deciding when a volume may be formatted, using real mkfs, blkid and fsck on sparse files."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

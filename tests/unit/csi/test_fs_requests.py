@@ -1,7 +1,5 @@
 """Tests for the file system driver's volume IDs, parameters, capabilities and fsGroup handling."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for which volumes a problem of the cluster concerns."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_csi.spec.health import ClusterHealth

@@ -1,7 +1,5 @@
 """Tests for the background jobs that outlast a CSI call."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

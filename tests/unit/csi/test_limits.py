@@ -1,7 +1,5 @@
 """Tests for the per-node volume limit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

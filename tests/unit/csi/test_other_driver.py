@@ -1,7 +1,5 @@
 """Tests for the errors with which each driver answers the IDs of the other."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that other callers cannot delay a pod's request for write ownership."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Tests for the decisions of node recovery: which kubelets stopped, which pods move and which mounts are dead."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the node recovery loops against a fake Kubernetes API and a fake MDS."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

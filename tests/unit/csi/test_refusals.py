@@ -1,7 +1,5 @@
 """Tests for the events about refused databases, and for the fencing of a failed node that another is waiting for."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test which data the PVCs of a replication get, and when a site may change its role."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the CSI driver's logic that performs no I/O: sizes, parameters, capabilities, locks and health."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

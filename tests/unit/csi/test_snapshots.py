@@ -1,7 +1,5 @@
 """Tests for snapshot IDs, class parameters and the labels of backups."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests for CSI topology with and without zones, as the external-provisioner and the kubelet interpret it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

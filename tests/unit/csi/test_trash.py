@@ -1,7 +1,5 @@
 """Test the restore of a deleted PVC, from the CSI controller's record to the plugin's manifests."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Test when volumes are due for a trim."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for block volume IDs and the paths derived from PV names."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

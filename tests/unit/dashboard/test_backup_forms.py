@@ -1,7 +1,5 @@
 """Test which backups the restore form offers, and which class a backup from the dashboard gets."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_operator import inventory

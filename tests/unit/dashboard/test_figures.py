@@ -1,7 +1,5 @@
 """Test that the dashboard and `doctor` speak of pools, PVCs and devices, and do not show the unknown as zero."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 

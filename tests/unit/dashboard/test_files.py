@@ -1,7 +1,5 @@
 """The templates and static files that are installed with the dashboard."""
 
-from __future__ import annotations
-
 import hashlib
 import tomllib
 

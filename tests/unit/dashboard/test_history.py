@@ -1,7 +1,5 @@
 """Ring buffers and the capacity forecast."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.dashboard.history import Forecast, History, Points, forecast

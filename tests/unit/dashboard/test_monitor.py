@@ -1,7 +1,5 @@
 """Tests for how often the dashboard collects the cluster's state."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

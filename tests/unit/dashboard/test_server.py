@@ -1,7 +1,5 @@
 """Authentication, the separation of tenants, escaping, outages and actions, over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

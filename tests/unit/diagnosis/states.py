@@ -1,7 +1,5 @@
 """Build the states of a small cluster, in which shop/data and rival/secret share disks, and far/away does not."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

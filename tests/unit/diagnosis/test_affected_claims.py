@@ -1,7 +1,5 @@
 """Test which PVCs a finding names when the MDS reports a problem of a file system or of its object store."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.diagnosis.findings import examine

@@ -1,7 +1,5 @@
 """Tests for the folding and ranking of findings, and for what `doctor` and `explain` make of them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

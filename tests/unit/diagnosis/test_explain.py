@@ -1,7 +1,5 @@
 """Tests for the ranking of causes, for missing facts, and for what tenants see."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

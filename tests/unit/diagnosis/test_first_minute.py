@@ -1,7 +1,5 @@
 """The first line of a diagnosis names the cause from the start of an incident, and never the observer's own failure."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from pathlib import Path

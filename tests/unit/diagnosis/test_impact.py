@@ -1,7 +1,5 @@
 """Tests for predicting the loss of a node or disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.diagnosis.assemble import without_mds

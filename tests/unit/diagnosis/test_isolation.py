@@ -1,7 +1,5 @@
 """Test the advice of `doctor` on what a compromised workload node can reach."""
 
-from __future__ import annotations
-
 from curve_storage.diagnosis.findings import derive_findings, examine
 from curve_storage.diagnosis.kube import Kubernetes, Pod
 from curve_storage.diagnosis.model import ClusterState, Status, Volume

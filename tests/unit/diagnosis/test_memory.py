@@ -1,7 +1,5 @@
 """Tests for the finding about a volume host's memory request."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.diagnosis.findings import derive_findings

@@ -1,7 +1,5 @@
 """A diagnosis must not reassure the user while the facts that it needs are missing."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.diagnosis import kube, model, samples

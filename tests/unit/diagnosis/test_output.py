@@ -1,7 +1,5 @@
 """Tests for support bundles, terminal output and portability."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the verdict on whether a claim is protected."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

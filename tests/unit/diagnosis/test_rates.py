@@ -1,7 +1,5 @@
 """Tests for parsing metrics and computing rates."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 

@@ -1,7 +1,5 @@
 """Tests for the findings about the replications to a standby site."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.diagnosis.findings import derive_findings

@@ -1,7 +1,5 @@
 """Test that `doctor` reports what has been waiting for long, and is silent about what has only begun."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

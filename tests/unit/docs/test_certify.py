@@ -1,7 +1,5 @@
 """The example script certify.sh creates a valid certificate for each role."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

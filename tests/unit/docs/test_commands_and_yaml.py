@@ -1,7 +1,5 @@
 """Generated pages are current, and the commands and YAML examples in the documentation are valid."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """docs/development/guarantees.md lists every structure that Curve stores, each with an existing corruption test."""
 
-from __future__ import annotations
-
 import ast
 import re
 

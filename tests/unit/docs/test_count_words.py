@@ -1,7 +1,5 @@
 """`make words` counts only the words that somebody has written."""
 
-from __future__ import annotations
-
 from scripts.count_words import count_words
 from testkit.docs.documents import ROOT
 

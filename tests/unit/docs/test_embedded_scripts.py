@@ -5,8 +5,6 @@ be noticed late. Only imports of this repository's packages are checked, because
 where the script runs.
 """
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re
@@ -52,7 +50,7 @@ def _is_importable(target: str) -> bool:
     for candidate in (target.replace(":", ".") + ":", target if ":" in target else target + ":"):
         try:
             pkgutil.resolve_name(candidate)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
         return True
     return False

@@ -1,7 +1,5 @@
 """Every manifest in examples/ is valid and is listed in the index."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

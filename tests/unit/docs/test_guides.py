@@ -1,7 +1,5 @@
 """The sections of the guides that slow tests run still exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

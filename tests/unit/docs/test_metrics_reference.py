@@ -1,7 +1,5 @@
 """Every metric follows the Prometheus naming conventions, and is listed in the generated reference."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

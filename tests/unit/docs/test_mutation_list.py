@@ -1,7 +1,5 @@
 """The table in docs/development/mutations.md matches the mutations that the simulations define."""
 
-from __future__ import annotations
-
 
 def test_documented_mutations_match_the_registry() -> None:
     from tests.simulation.mutations.__main__ import PAGE, render

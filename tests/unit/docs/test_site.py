@@ -1,7 +1,5 @@
 """The documentation site builds without warnings, and a broken link fails the build."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

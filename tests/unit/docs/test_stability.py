@@ -1,7 +1,5 @@
 """The reference marks the commands and metrics that the guides, alerts and dashboards use as stable."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

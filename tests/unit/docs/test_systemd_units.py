@@ -1,7 +1,5 @@
 """The example systemd units are valid, and stopping the volume host stops neither the keeper nor data processes."""
 
-from __future__ import annotations
-
 import configparser
 import os
 import re

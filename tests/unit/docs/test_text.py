@@ -1,7 +1,5 @@
 """Links in the documentation resolve, and the metrics, health reasons, conditions and messages that it names exist."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every waiting state has a remedy that `doctor` names and a test runs."""
 
-from __future__ import annotations
-
 import re
 
 import yaml

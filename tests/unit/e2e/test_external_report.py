@@ -1,7 +1,5 @@
 """Tests for reading the report of Kubernetes' external storage tests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures that run the real client against real metadata logic and a directory store, without kernel or network."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

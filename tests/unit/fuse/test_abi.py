@@ -1,7 +1,5 @@
 """Test FUSE structure layouts against the kernel's sizes, and the logic that needs no I/O."""
 
-from __future__ import annotations
-
 import errno
 import stat
 

@@ -1,7 +1,5 @@
 """Test the reply to FUSE_INIT."""
 
-from __future__ import annotations
-
 import mmap
 
 import pytest

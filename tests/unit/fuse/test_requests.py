@@ -1,7 +1,5 @@
 """Test what FUSE operations receive for a request, with a socket in place of the kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import stat

@@ -1,7 +1,5 @@
 """Tests for the Kubernetes API client and its callers in the CSI drivers, mainly when an API server fails."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

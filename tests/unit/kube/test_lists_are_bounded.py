@@ -1,7 +1,5 @@
 """Test that every way of listing Kubernetes objects limits the bytes of a page, and that there is no other."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import json

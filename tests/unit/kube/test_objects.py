@@ -1,7 +1,5 @@
 """Tests for the decoding of Kubernetes objects, above all of those that a tenant has made large or odd."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the cache that follows Kubernetes objects, above all for when it may claim to know all of them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An in-memory MDS: the real services on a dict instead of etcd, with a manual clock and fake chunkservers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

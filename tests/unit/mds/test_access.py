@@ -1,7 +1,5 @@
 """Tests for MDS authorization rules and for deriving roles from certificate names."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

@@ -1,7 +1,5 @@
 """Tests for attaching volumes, fencing earlier writers, client sessions and segment allocation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for the CSI controller against the real MDS services: capacity, expansion and attachment conflicts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path

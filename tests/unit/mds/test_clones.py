@@ -1,7 +1,5 @@
 """Tests for the admission of clones, and for what the deletion of their sources does and does not start."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that one wrong clock, including the MDS's own, does not affect cluster time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

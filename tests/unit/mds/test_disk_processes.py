@@ -1,7 +1,5 @@
 """Tests that the MDS treats the processes of a disk as one disk."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests that a disk that was rolled back, for example to a VM snapshot, cannot rejoin the cluster."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Most of them run the MDS as a release that supports the level after this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

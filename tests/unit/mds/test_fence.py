@@ -1,7 +1,5 @@
 """Tests for delivering FENCE to a copyset when individual members fail."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

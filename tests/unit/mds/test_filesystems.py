@@ -1,7 +1,5 @@
 """Tests for the MDS's registry of file systems and their mounts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

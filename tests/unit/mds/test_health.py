@@ -1,7 +1,5 @@
 """Tests that each cluster health reason is reported exactly when it applies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for registration, pools, heartbeats and recovery, using fake chunkservers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the kinds of holder stay apart in the MDS and in what clients make of its replies."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, get_args
 

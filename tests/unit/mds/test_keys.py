@@ -1,7 +1,5 @@
 """Test the data keys of volumes: their creation, their rotation, and a keyring that is wrong or missing."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the rules of local pools and their cost."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

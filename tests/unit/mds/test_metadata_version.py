@@ -1,7 +1,5 @@
 """Tests that the MDS refuses to serve when etcd has been rolled back, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Tests for the series that the MDS computes when it is scraped."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_storage.cli.output import message_to_dict

@@ -1,7 +1,5 @@
 """Tests for volumes and directories: validation, idempotency, the trash and capacity limits."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

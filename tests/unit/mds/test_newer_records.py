@@ -1,7 +1,5 @@
 """Tests for metadata written by a newer MDS: unknown fields are kept, and unknown records prevent leading."""
 
-from __future__ import annotations
-
 import crc32c
 import msgspec
 import pytest

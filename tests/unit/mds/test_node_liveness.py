@@ -1,7 +1,5 @@
 """Tests for tracking node liveness at the MDS and fencing unresponsive nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the placement, leaders and restore of the metadata partitions of a file system."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the calculations behind copyset placement, segment allocation and pool capacity."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

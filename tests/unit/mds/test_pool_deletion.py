@@ -1,7 +1,5 @@
 """Tests for deleting an empty pool together with its replicas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that pools get copysets as disks are added, are balanced by bytes, and can be filled to their capacity."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

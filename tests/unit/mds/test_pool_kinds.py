@@ -1,7 +1,5 @@
 """Tests for block pools and pools of other kinds that share machines."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

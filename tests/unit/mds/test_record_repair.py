@@ -1,7 +1,5 @@
 """Tests for repairing a record that is corrupt on one etcd member from another member's copy."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.errors import Corruption, NoSpace, NotLeader

@@ -1,7 +1,5 @@
 """Tests for the etcd record format, in-memory indexes, ID allocation and locks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

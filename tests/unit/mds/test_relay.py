@@ -1,7 +1,5 @@
 """Test which calls a standby MDS relays to the leader."""
 
-from __future__ import annotations
-
 import inspect
 import re
 

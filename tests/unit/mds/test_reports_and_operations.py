@@ -1,7 +1,5 @@
 """Tests for evaluating chunkserver reports and tracking scheduler operations, without a cluster."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for what `curve rescue` shows before it changes anything."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_storage.mds.api.rescue_preview import describe_rescue

@@ -1,7 +1,5 @@
 """Tests for restoring a metadata backup and reconciling it with the copysets."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import uuid

@@ -1,7 +1,5 @@
 """Tests with hundreds of chunkservers: schedulers converge without needless moves, and indexes match full scans."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Tests that the schedulers balance simulated clusters from any state without needless moves."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for the compact table of a volume's segments."""
 
-from __future__ import annotations
-
 import gc
 
 import msgspec

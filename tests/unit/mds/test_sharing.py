@@ -1,7 +1,5 @@
 """Tests for the rights of the nodes of a shared volume, and for conflicts between attachments."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

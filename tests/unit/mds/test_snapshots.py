@@ -1,7 +1,5 @@
 """Tests for the rules of snapshots and clones. The simulations test what happens to the data."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

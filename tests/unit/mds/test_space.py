@@ -1,7 +1,5 @@
 """Tests for who is charged for the space of a pool, for the limit on snapshots, and for how the trash gives way."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test which file systems a health reason names because of the volume of an object store."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.mds.health_checks.reason import HealthReason, with_store_users

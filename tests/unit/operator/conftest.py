@@ -1,7 +1,5 @@
 """A fake Kubernetes cluster for testing plans. Tests control the state of its pods and of the MDS."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import json

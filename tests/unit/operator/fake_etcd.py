@@ -1,7 +1,5 @@
 """Simulated etcd members and kubelets that execute the operator's plans and fail on any step that loses data."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from datetime import datetime

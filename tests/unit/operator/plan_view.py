@@ -1,7 +1,5 @@
 """Helpers for inspecting the actions of a plan."""
 
-from __future__ import annotations
-
 from curve_operator.model.actions import Apply, Plan
 
 

@@ -1,7 +1,5 @@
 """A simulated cluster in which the real plans of the operator and the real schedulers of the MDS work together."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from dataclasses import dataclass, replace

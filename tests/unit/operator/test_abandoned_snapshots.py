@@ -1,7 +1,5 @@
 """Test the expiry of the snapshots whose schedule or namespace was deleted."""
 
-from __future__ import annotations
-
 import copy
 import json
 import tracemalloc

@@ -1,7 +1,5 @@
 """Tests for the further stores of a CurveFilesystem. A volume that may hold data is never deleted or replaced."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

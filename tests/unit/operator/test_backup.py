@@ -1,7 +1,5 @@
 """Tests for the reporting of `spec.backup` in the status."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Test which of the chart's classes a schedule uses, and that only expiry deletes the data of a backup."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that disruption budgets let a multi-disk node drain, but never two failure domains at once."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the generated CRD files are current, the schema is structural, and its defaults are valid."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the dashboard's objects, and that the cluster does not depend on them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

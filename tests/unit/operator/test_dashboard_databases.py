@@ -1,7 +1,5 @@
 """Tests for reading the roles and lag of databases from the metrics that their pods serve."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AsyncExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Test how the dashboard runs `kubectl curve restore`, and what it makes of the output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests for cluster deletion: blockers, ordering and data wiping."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for blank device detection when reads or tools fail, using a file as the device and scripts as tools."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

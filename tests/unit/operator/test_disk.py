@@ -1,7 +1,5 @@
 """Tests for marking, validating and wiping chunkserver directories."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for detecting drift between a desired and a live object."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

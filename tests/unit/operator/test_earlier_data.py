@@ -1,7 +1,5 @@
 """Test that a new cluster waits for a choice about the data on its nodes, with real survey programs and directories."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Test how the plugin finds out whether a PVC's volume is encrypted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for etcd's dedicated CA."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

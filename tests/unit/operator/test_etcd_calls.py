@@ -1,7 +1,5 @@
 """Tests for handling etcd errors, against fake gRPC members."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests for etcd management under administrator mistakes and power failures, using a simulated etcd."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

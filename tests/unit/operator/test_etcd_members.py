@@ -1,7 +1,5 @@
 """Tests for replacing, scaling, spreading and defragmenting etcd members, using a simulated etcd."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

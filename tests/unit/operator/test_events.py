@@ -1,7 +1,5 @@
 """Tests that one cause produces one event, and that the phase never contradicts the health."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

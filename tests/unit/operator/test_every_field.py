@@ -1,7 +1,5 @@
 """Tests that a CurveCluster renders with each optional field omitted, and with each one set alone."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Iterator

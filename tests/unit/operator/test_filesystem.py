@@ -1,7 +1,5 @@
 """Tests for CurveFilesystem plans, especially that data is never deleted without confirmation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any

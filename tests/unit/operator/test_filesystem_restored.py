@@ -1,7 +1,5 @@
 """Tests for a CurveFilesystem without status after a restore has found file systems with unknown names."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

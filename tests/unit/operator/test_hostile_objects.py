@@ -1,7 +1,5 @@
 """No object that a tenant or a node can create stops the operator, or delays its work for others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tracemalloc

@@ -1,7 +1,5 @@
 """A tenant's objects must neither break the diagnosis of a cluster nor weaken the redaction of a support bundle."""
 
-from __future__ import annotations
-
 import gzip
 import io
 from typing import Any

@@ -1,7 +1,5 @@
 """A daemon is stopped for a new image only after its node has run that image."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

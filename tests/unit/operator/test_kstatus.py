@@ -1,7 +1,5 @@
 """Tests for the `Reconciling` and `Stalled` conditions, which kstatus-based tools use to wait for a resource."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

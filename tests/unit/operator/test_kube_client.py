@@ -1,7 +1,5 @@
 """Tests for the operator's Kubernetes client against a local HTTPS server: credentials, encoding and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Test the measuring program and the report of `kubectl curve bench`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the parts of `kubectl curve` that need no cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

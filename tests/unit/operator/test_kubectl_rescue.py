@@ -1,7 +1,5 @@
 """Test how `kubectl curve rescue` deals with etcd before it declares disks lost."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Mapping
 from typing import Any

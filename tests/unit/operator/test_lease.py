@@ -1,7 +1,5 @@
 """Tests for leader election on a Lease with skewed clocks, conflicts, pauses and API errors."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

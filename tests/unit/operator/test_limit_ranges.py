@@ -1,7 +1,5 @@
 """Test that `preflight` and `doctor` notice a LimitRange that would limit the data path."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for planning a cluster with local pools."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the operator's view of the MDS."""
 
-from __future__ import annotations
-
 from curve_operator.clients.mds import view
 from curve_storage.proto import mds_pb2 as pb
 

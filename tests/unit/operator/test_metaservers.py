@@ -1,7 +1,5 @@
 """Tests for metaserver placement, startup, pool creation, restarts and deletion."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

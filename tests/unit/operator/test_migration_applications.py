@@ -1,7 +1,5 @@
 """Which PVCs `kubectl curve migrate` takes, how it stops their workloads, and where it puts local volumes."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

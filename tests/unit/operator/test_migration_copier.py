@@ -3,8 +3,6 @@
 e2e/tests/test_migration.py runs the copier with the rsync of the image.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

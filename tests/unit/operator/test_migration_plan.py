@@ -3,8 +3,6 @@
 tests/integration/operator/test_migrate_command.py runs them against the real controllers.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -3,8 +3,6 @@
 The policies are evaluated according to the Kubernetes specification, which also shows the connections that they refuse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

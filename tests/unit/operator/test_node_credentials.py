@@ -1,7 +1,5 @@
 """Tests that the pods on every node get no certificate with full access."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

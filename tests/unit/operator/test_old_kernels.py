@@ -1,7 +1,5 @@
 """Tests for reporting nodes whose kernel cannot resend FUSE requests."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Neither a static pod nor a tenant's pod is taken for one of Curve's, even without the admission policy."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for converting a CurveCluster spec into settings, notes and problems."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that chunkservers and etcd members are spread where possible and that existing ones keep their placement."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_kube.objects.core import Taint

@@ -1,7 +1,5 @@
 """Tests for reconcile plans: creation order, rollout gates, pool creation and drift repair."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

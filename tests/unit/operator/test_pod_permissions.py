@@ -1,7 +1,5 @@
 """Tests for the host privileges of pods. An integration test checks that all other pods need none."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for planning a cluster with several block pools."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

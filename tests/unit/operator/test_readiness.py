@@ -1,7 +1,5 @@
 """Tests for fetching the reason from a daemon that is not ready and showing it in the cluster status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for full reconciles against an in-memory Kubernetes API: error reporting and disk conflicts."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncIterator, Mapping
 from typing import Any

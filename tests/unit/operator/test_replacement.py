@@ -1,7 +1,5 @@
 """Tests for the replacement of credentials after a leak, and for the repair of dates that a wrong clock has written."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import suppress
 from dataclasses import replace

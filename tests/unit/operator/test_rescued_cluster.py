@@ -1,7 +1,5 @@
 """Test that the operator settles after the disks of two of three nodes were declared lost and the nodes replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.operator.conftest import World

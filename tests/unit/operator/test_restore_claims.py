@@ -1,7 +1,5 @@
 """Test which sources `kubectl curve restore` chooses, and what it builds from them."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from types import SimpleNamespace

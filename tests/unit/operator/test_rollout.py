@@ -1,7 +1,5 @@
 """Tests for the rollout of a StatefulSet whose pods Kubernetes replaces only when they are ready."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_kube.objects.decoding import from_manifest

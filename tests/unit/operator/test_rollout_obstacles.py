@@ -1,7 +1,5 @@
 """A rollout never stops a pod whose successor could not start."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from typing import Any

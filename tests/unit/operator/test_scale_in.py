@@ -1,7 +1,5 @@
 """Tests for draining and deleting disks that are replaced or removed from the spec."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

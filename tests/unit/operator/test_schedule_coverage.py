@@ -1,7 +1,5 @@
 """Test which schedules the inventory gives to a claim."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the CA, certificates and token keys, including rotation without interruption."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

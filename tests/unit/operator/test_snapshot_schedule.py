@@ -1,7 +1,5 @@
 """Tests for the timing and the retention of snapshot schedules."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta

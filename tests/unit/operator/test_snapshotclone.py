@@ -1,7 +1,5 @@
 """Tests for `spec.snapShotClone`: the service's objects, its configuration and its condition."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

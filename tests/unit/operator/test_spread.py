@@ -3,8 +3,6 @@
 In addition to each test's own assertions, `SimulatedCluster` checks in every round that no copyset is put at risk.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

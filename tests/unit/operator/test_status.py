@@ -1,7 +1,5 @@
 """Tests for the cluster's status, conditions and events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for a CurveFilesystem stored on a volume of its own cluster. An empty volume must never replace data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Test that the operator loses nothing of the objects that it reads as structs and then writes again."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Tests for showing a daemon's termination message in the status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for how a change of `spec.tls.mode` reaches the pods, and for the condition that reports its progress."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import PurePath
 from typing import Any

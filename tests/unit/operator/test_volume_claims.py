@@ -1,7 +1,5 @@
 """Tests for chunkservers and metaservers that store their data on PersistentVolumeClaims."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

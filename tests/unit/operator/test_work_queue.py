@@ -1,7 +1,5 @@
 """Tests for the per-cluster reconcile workers: event coalescing, retries and cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests that the server and zone names chosen by the operator stay valid for the MDS as nodes change."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

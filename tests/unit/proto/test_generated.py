@@ -1,7 +1,5 @@
 """Test that the committed protobuf modules match what the .proto files generate."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

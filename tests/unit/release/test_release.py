@@ -1,7 +1,5 @@
 """The version has one source, and the release targets check the tag and build usable packages."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

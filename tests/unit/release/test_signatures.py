@@ -1,7 +1,5 @@
 """The installation guide verifies exactly what the release signs. Stand-ins record the calls of the real recipes."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The GitHub workflows are valid, call only make targets, and have no more permissions than they need."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

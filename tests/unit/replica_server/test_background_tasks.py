@@ -1,7 +1,5 @@
 """Test the lifetime of a replica server's background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

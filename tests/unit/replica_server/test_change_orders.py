@@ -1,7 +1,5 @@
 """Test how a membership change order from the MDS determines a copyset's voters."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.consensus.api import Membership

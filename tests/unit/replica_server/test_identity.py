@@ -1,7 +1,5 @@
 """Test the disk identity, the cluster token and the address book of a replica server."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

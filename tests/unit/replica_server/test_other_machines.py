@@ -1,7 +1,5 @@
 """Test the shared replica server with a state machine other than the chunkserver's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

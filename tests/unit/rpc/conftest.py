@@ -1,7 +1,5 @@
 """Run these tests on uvloop, the event loop that the daemons use."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

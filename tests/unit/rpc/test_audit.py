@@ -1,7 +1,5 @@
 """Test the audit log on real gRPC servers with TLS, whose handlers only return canned replies."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Test MdsClient against real grpc.aio servers with fake MDS services."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Test that an overloaded MDS notices it, and that session renewals do not add to its load."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

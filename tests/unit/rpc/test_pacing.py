@@ -1,7 +1,5 @@
 """Test that a long computation in steps does not starve gRPC calls, such as the renewals of an etcd lease."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Test that a client that cannot reach the MDS leader is served through another MDS."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

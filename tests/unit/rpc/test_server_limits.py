@@ -1,7 +1,5 @@
 """Test that connections to a gRPC port can neither keep a client out nor use up the descriptors of the process."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Test that the full run fails if its line coverage is below the required minimum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

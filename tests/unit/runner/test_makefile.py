@@ -1,7 +1,5 @@
 """Test the lists that `make help` and `make help-all` print."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

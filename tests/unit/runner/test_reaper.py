@@ -1,7 +1,5 @@
 """Test that no process of a test outlives pytest."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

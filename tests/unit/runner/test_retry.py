@@ -1,7 +1,5 @@
 """Tests for retrying timed-out tests once, in isolation and with fresh fixtures."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

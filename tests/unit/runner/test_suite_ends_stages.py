@@ -1,7 +1,5 @@
 """Tests that a timed-out or cancelled stage stops and runs its fixture cleanup, even in the background."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test that the tiers, the areas and the parts leave out no test."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test that the marker `virtual_time` skips idle time, and only that."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

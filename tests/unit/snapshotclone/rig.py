@@ -1,7 +1,5 @@
 """Run the real backup steps and the collector on volumes in memory, without a cluster."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import aclosing

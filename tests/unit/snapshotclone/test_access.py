@@ -1,7 +1,5 @@
 """Test the service's TLS ports against hostile clients. No cluster runs, so an accepted request ends as unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ssl

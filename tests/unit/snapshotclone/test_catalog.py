@@ -1,7 +1,5 @@
 """Test that lookups and listings of backups are complete, and that their cost does not grow with the store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Test that the collector deletes unused backup data late and nothing else, and that it verifies the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

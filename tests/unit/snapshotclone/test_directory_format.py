@@ -1,7 +1,5 @@
 """Tests of how a directory tree is divided into the pieces of a backup, and of the checks when it is read back."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

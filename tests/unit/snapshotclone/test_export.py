@@ -1,7 +1,5 @@
 """Export backups from a bucket in memory to disk images and tar files."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno

@@ -1,7 +1,5 @@
 """Tests of the backup format, the envelopes and the keyring."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Test that earlier tasks, unreadable backups and failing backups do not keep new work out."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

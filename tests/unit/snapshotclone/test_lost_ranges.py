@@ -1,7 +1,5 @@
 """Test the summary of a volume's lost blocks."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the periodic backups of the metadata, with a bucket in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Test that a backup which vanishes from the store counts as damage, and that a deleted one does not."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """Test that a namespace's use of the backup target is bounded, and that its PVCs stay protected."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Drive `decide` through random crashes, stale states and role changes, with a set of writes as a volume's content."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Test that no collector deletes what a restore needs, and that a backup shares no packs that cannot be read."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

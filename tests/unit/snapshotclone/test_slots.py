@@ -1,7 +1,5 @@
 """Tests for the sharing of transfer slots between tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

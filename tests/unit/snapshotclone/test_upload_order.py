@@ -1,7 +1,5 @@
 """Test the order in which concurrent backups upload and finish."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Test what backups of volumes read, upload and share, and how they heal damage."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 

@@ -1,7 +1,5 @@
 """Test that the results of verifications are kept, and that the list of the latest backups has them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import Mock

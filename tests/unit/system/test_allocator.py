@@ -1,7 +1,5 @@
 """Test that a daemon gives back the memory of a burst of work."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import platform

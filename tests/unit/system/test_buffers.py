@@ -1,7 +1,5 @@
 """Test the pool of reusable data-plane buffers."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """Test that the survivors of a slow garbage collection are left out of later ones."""
 
-from __future__ import annotations
-
 import gc
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Test that no client of a listener can keep another out, on both event loops that the daemons use."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

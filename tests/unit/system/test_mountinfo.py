@@ -1,7 +1,5 @@
 """Test parsing /proc/<pid>/mountinfo: fields, escapes, hidden mounts, and agreement with stat(2)."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a process which has used S3 exits cleanly."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

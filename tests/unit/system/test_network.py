@@ -1,7 +1,5 @@
 """Tests for addresses and listening sockets of both IP versions."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

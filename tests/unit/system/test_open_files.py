@@ -1,7 +1,5 @@
 """Tests that every daemon raises its limit of open files, however it is started."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

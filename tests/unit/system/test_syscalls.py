@@ -1,7 +1,5 @@
 """Curve works on builds of Python that lack newer system calls, such as those of conda-forge."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -3,8 +3,6 @@
 The chunkserver needs a cluster to start its loops, so tests/simulation/scenarios/test_background_loops.py covers it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

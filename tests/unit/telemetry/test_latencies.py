@@ -1,7 +1,5 @@
 """Test the latency histograms of the data path."""
 
-from __future__ import annotations
-
 from curve_storage.telemetry.latencies import Latencies
 from curve_storage.telemetry.metrics import LATENCY_BUCKETS
 

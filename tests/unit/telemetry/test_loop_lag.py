@@ -1,7 +1,5 @@
 """Test the measurement of the event loop's lag."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Test metrics, structured logging and the HTTP health endpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

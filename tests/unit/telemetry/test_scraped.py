@@ -1,7 +1,5 @@
 """Test the rendering of collectors with many series."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

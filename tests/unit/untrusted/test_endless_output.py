@@ -1,7 +1,5 @@
 """Test that a node cannot fill the memory of the plugin or the dashboard, or send a scrape to another server."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable

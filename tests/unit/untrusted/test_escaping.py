@@ -1,7 +1,5 @@
 """Test each place that makes untrusted text safe for one use."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Check that no code bypasses the places that make untrusted text safe. docs/development/style.md describes them."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterator

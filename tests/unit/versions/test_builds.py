@@ -1,7 +1,5 @@
 """Test that other builds can run in a subprocess and be imported into this process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Until the feature level is raised, the previous build must read what a daemon writes, so that a rollback is possible.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import ModuleType
 from typing import Any

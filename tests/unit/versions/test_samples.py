@@ -1,7 +1,5 @@
 """The present code reads the samples of every version. See "Samples" in docs/development/formats.md if one fails."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from pathlib import Path

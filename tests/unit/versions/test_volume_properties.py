@@ -1,7 +1,5 @@
 """Test the validation of volume properties, and that this version refuses one that only a newer version knows."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Stand-ins for the processes with which a volume host talks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for deciding whether to abort a FUSE connection and for identifying it."""
 
-from __future__ import annotations
-
 import os
 import socket
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The tests use a mount. Attached volumes are adopted by the same code.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the volume host on a CPU-starved node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

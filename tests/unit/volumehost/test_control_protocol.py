@@ -1,7 +1,5 @@
 """How a data process answers on its control socket, and how messages of other versions are read."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc
@@ -32,7 +30,6 @@ from curve_storage.volumehost.ipc.messages import (
     Operation,
     Ping,
     Prepare,
-    ReplyT,
     Report,
     Resize,
     Resume,
@@ -90,7 +87,7 @@ class FailingWorker(lifecycle.Worker):
         self.kernel.close()
         self.device.close()
 
-    async def call(self, operation: BaseOperation[ReplyT]) -> ReplyT:
+    async def call[ReplyT: msgspec.Struct](self, operation: BaseOperation[ReplyT]) -> ReplyT:
         reply, _ = await client.request(self.control, msgspec.to_builtins(operation), timeout=TIMEOUT)
         return messages.decode_reply(operation, reply, where="")
 

@@ -1,7 +1,5 @@
 """Tests for detaching a device with stalled I/O, which blocks the kernel's unbind call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that NBD clients retry, rather than fail, when an upgrade fences the old data process."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from pathlib import Path

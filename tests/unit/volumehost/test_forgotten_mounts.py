@@ -1,7 +1,5 @@
 """Test that a node which was erased releases its earlier mounts, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

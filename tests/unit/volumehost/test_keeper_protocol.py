@@ -1,7 +1,5 @@
 """Tests for the keeper's frozen protocol and its handling of bad clients, using real sockets and descriptors."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Test that a crash on a kernel before Linux 6.9 leaves no old request unanswered. A socket stands in for /dev/fuse."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

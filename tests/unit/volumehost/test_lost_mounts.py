@@ -1,7 +1,5 @@
 """Test how the volume host cleans up after the mounts of an earlier boot."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the machine ID is stable and differs on a cloned machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.volumehost.machine_id import FILE, load_or_create

@@ -1,7 +1,5 @@
 """Tests for the memory that the volume host uses and reports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

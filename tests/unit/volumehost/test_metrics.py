@@ -1,7 +1,5 @@
 """The volume host exports the reports of data processes as metrics, whichever parts of them are present."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that an older volume host reports, and does not touch, volumes attached by a newer one."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that a volume host's root directory is used by only one cluster at a time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for a request for write ownership that is waiting for an unreachable MDS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

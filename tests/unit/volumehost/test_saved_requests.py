@@ -1,7 +1,5 @@
 """Tests for the file in which a data process passes unanswered requests to its successor."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

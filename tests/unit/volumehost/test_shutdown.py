@@ -1,7 +1,5 @@
 """Tests for how long a data process serves after SIGTERM."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

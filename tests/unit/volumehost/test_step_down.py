@@ -1,7 +1,5 @@
 """Tests for rare races during the handover between volume hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

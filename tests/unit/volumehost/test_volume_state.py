@@ -1,7 +1,5 @@
 """Tests for the volume host's state files and helper functions."""
 
-from __future__ import annotations
-
 import errno
 import os
 from dataclasses import replace

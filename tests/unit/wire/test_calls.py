@@ -1,7 +1,5 @@
 """Test requests, replies and errors of the data-plane protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

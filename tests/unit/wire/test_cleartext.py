@@ -1,7 +1,5 @@
 """Test the TLS mode AuthenticateOnly over real sockets, with an eavesdropper and with hostile peers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

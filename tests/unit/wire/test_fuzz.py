@@ -4,8 +4,6 @@ Most streams are fed directly into the connection objects of a real server, beca
 minutes; some use TCP. A failure prints the seed; reproduce it with CURVE_FUZZ_SEED=<seed>.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

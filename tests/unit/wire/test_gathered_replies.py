@@ -1,7 +1,5 @@
 """Test that the replies which a server completes together share one write to the socket."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Test limits, deadlines, backpressure and reconnection of the data-plane protocol, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

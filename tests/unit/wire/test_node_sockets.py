@@ -1,7 +1,5 @@
 """Test that clients use a server's Unix socket only if that is safe, and TLS over TCP in every other case."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -230,7 +228,7 @@ def request_key(path: Path, files: TlsFiles) -> bytes:
         with context.wrap_socket(plain.dup(), server_hostname=tls.SERVER_NAME) as secure:
             try:
                 key = secure.recv(KEY_SIZE)
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 return b""
             if key:
                 plain.sendall(bytes(64))

@@ -1,7 +1,5 @@
 """Tests that removing a CA or a token key ends the access that depends on it, also on open connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Test tokens, scopes and mutual TLS on the data port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

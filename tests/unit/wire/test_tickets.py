@@ -1,7 +1,5 @@
 """Test the signatures of tickets while the keyring is rotated."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

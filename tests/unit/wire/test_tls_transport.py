@@ -1,7 +1,5 @@
 """Test backpressure, closing and hostile peers on TLS connections of the data plane, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Identify block volumes in the calls to the snapshotclone service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from curve_csi.block.backend import BlockBackend

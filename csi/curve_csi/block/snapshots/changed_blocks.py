@@ -4,8 +4,6 @@ A *local* snapshot is one that is stored with its volume, as opposed to a backup
 which increases with each snapshot of the volume.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any

@@ -1,7 +1,5 @@
 """The CSI group controller service, which takes snapshots of several volumes at one instant."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@
 - A group is `group.<cluster>.<name>`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ They are *local* as opposed to backups, which has nothing to do with local volum
 its volume. A *group* is the snapshots of one VolumeGroupSnapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ Kubernetes sends a separate request for each member. They wait for each other at
 completes the set takes all the snapshots in one call to the MDS.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

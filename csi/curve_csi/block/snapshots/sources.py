@@ -5,8 +5,6 @@ that both or neither are encrypted. So is a volume from a backup, whose data fol
 snapshotclone service copies the data, and CreateVolume reports the progress in a retryable error until it is complete.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial

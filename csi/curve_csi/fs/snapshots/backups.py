@@ -1,7 +1,5 @@
 """Identify shared volumes in the calls to the snapshotclone service."""
 
-from __future__ import annotations
-
 from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.fs.volume_id import VolumeId
 from curve_csi.snapshots.backups import Backups

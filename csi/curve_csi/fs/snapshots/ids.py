@@ -4,8 +4,6 @@ The driver creates IDs of the form `1.<cluster>/<file system>@<name>`. A manuall
 use `/<file system>@<name>`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A *volume* here is a quota directory. A snapshot's `source` is that directory's name, or empty for a whole file system.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

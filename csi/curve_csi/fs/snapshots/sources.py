@@ -5,8 +5,6 @@ snapshotclone service restores backups. In each case, CreateVolume fails with a 
 complete, so that no pod sees a part of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
@@ -131,7 +129,7 @@ class DirectorySources:
             await copy(source, volume, size, class_parameters.file_limit(size), report)
         # These two kinds of ResourceExhausted keep their meaning. Overloaded is temporary, so the call must be retried.
         # SnapshotSpaceFull already reaches the provisioner as a final refusal (see `server.status_codes`).
-        except (Overloaded, SnapshotSpaceFull):
+        except Overloaded, SnapshotSpaceFull:
             raise
         # These would reach the provisioner as UNAVAILABLE, which means that the volume may yet appear. It would then
         # keep trying even after the PVC is deleted.

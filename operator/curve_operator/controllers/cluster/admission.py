@@ -4,8 +4,6 @@ It accepts a StatefulSet without checking its pods against Pod Security, LimitRa
 policies. The StatefulSet's controller learns of a refusal only after it has deleted the running pod.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from decimal import Decimal

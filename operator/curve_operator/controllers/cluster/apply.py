@@ -3,8 +3,6 @@
 A failed action does not stop the others. Its error is reported in the status.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from curve_kube.client import KubeClient

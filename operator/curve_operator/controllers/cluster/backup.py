@@ -1,7 +1,5 @@
 """Report whether the cluster has a backup target, and whether its metadata backups succeed."""
 
-from __future__ import annotations
-
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings

@@ -8,8 +8,6 @@ The pods first trust the new CA, then present certificates that it has signed (t
 trusting the old one. Only SWITCHING therefore needs a check of who has signed a pod's certificate.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.core import Secret
 from curve_kube.objects.pods import Pod
 from curve_operator import names

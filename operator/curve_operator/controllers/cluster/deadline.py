@@ -9,8 +9,6 @@ Only the time in which the operator works on a phase counts. Otherwise it would 
 resumes after a pause or an outage. The count is kept in the Secrets, so making the operator restart does not reset it.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from curve_kube.objects.core import Secret

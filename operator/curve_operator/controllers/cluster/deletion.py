@@ -6,8 +6,6 @@ applies as long as volumes or file systems hold data. `plan_filesystems` then de
 it after that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any

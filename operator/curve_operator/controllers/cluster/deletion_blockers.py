@@ -1,7 +1,5 @@
 """Find the volumes and file systems that would be lost if a cluster were deleted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from curve_operator.model.observed import ObservedCluster

@@ -1,7 +1,5 @@
 """Observe what depends on a cluster: CurveFilesystems and PersistentVolumes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from curve_kube import selectors

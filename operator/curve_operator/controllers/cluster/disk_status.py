@@ -7,8 +7,6 @@ The `layout` has a *slot* for each disk that the spec asks for. A *removed* daem
 the cluster has an ID, every listed disk is assumed to hold data, so not every slot may be listed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -5,8 +5,6 @@ It erases the data of the clusters that `spec.earlierData.erase` names, and repo
 A cluster that has or had daemons is never surveyed, so the choice has no effect on it. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -70,7 +68,7 @@ def _parse_report(message: str) -> NodeSurvey:
     """Parse a termination message, which is only as trustworthy as its node."""
     try:
         report = msgspec.json.decode(message, type=Report)
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return NodeSurvey(error="the report is missing or malformed")
     if not all(re.fullmatch(CLUSTER_ID, each) for each in (*report.found, *report.erased)):
         return NodeSurvey(error="the report has an invalid cluster ID")

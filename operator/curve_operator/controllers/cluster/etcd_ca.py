@@ -16,8 +16,6 @@ If only the Secret of A is lost, B is created with A still in its bundle, and th
 the members have restarted. If all Secrets are lost, see `_plan_restart_after_total_loss`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -4,8 +4,6 @@ A *former* member has been removed from etcd, but still has data: on a PVC, or i
 *wipe Job* erases. `membership` is the member list as this reconcile has computed it, and may not be stored yet.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names

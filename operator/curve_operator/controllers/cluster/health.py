@@ -7,8 +7,6 @@ derived from what the MDS reports, and from the conditions that this reconcile's
 that is down is no outage. `settings.problems` are errors in the spec.
 """
 
-from __future__ import annotations
-
 from curve_operator import names
 from curve_operator.api.cluster_status import (
     Health,

@@ -5,8 +5,6 @@ the daemon is not down for the duration of a download. A check exists only while
 module performs no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The metrics of a cluster that only the operator knows: its phase and its certificates."""
 
-from __future__ import annotations
-
 from curve_operator.controllers.cluster import secrets
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings

@@ -5,8 +5,6 @@ as a deletion or a replacement of the credentials, is read only in that situatio
 cannot be decoded, so that the plan never acts on default values.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Find the nodes on which a crash of a data process fails I/O, because their kernel is older than Linux 6.9."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_operator.model.placement import Node

@@ -3,11 +3,8 @@
 A *note* only informs the user. A *problem* is an error in the spec, during which the operator only renews certificates.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
-from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
@@ -24,8 +21,6 @@ from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.startup.tls_mode import TlsMode
-
-M = TypeVar("M", bound=BaseModel)
 
 
 def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSettings:
@@ -109,7 +104,7 @@ def report_pruned_fields(
     """
     try:
         applied = json.loads(resource.metadata.annotations[LAST_APPLIED])["spec"]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return
     # An unknown field that was stored is from the CRD of a newer version, and must not prevent a rollback.
     pruned = _unknown_fields(model, applied) - _unknown_fields(model, resource.spec)
@@ -128,7 +123,7 @@ def _unknown_fields(model: type[BaseModel], spec: object) -> set[str]:
     return set()
 
 
-def validated(model: type[M], resource: CustomResource) -> M:
+def validated[M: BaseModel](model: type[M], resource: CustomResource) -> M:
     """Validate a resource's spec against its model.
 
     Raises:

@@ -4,8 +4,6 @@ A *host path* is the directory or device on a node in which a daemon keeps its d
 same one, or one inside another. The plan reports such a conflict, and places no chunkserver or metaserver there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ are applied in order, so Secrets and ConfigMaps are planned before the pods that
 invalid, or that is paused, only has its certificates renewed.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 The steps are the same regardless of the event that triggered the reconcile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ An intruder may still be watching the old names (see `model.secret_names`). The 
 A pod with the old names would never receive the new keys, and would trust the stolen ones for as long as it runs.
 """
 
-from __future__ import annotations
-
 import copy
 
 from curve_kube.objects.core import Secret

@@ -15,8 +15,6 @@ Isolating waits only for the administrator. Each of the next four phases also en
 cannot delay it (see `deadline`). If a compromised node gets access again, the replacement returns to Isolating.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from curve_kube.objects.core import Secret

@@ -6,8 +6,6 @@ current CA and, during a rotation, its successor or predecessors. A *rotation* e
 Secret (`is_pending_for`), the rotation of that Secret pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 
@@ -163,7 +161,7 @@ def parse_keyring(secret: Secret | None, now: datetime) -> keyring.Keyring | Non
         return keyring.parse(
             data(secret, "keyring.json"), secret.metadata.annotations.get(names.ANNOTATION_KEYRING, ""), now
         )
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

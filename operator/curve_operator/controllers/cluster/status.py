@@ -7,8 +7,6 @@ The status is also the operator's memory. Later reconciles read from it the clus
 pools have ever been created. Such fields keep their previous values while the MDS is unreachable (`not mds.known`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime

@@ -5,8 +5,6 @@ process then closes the connections that the change affects. The operator only a
 A cluster that has always been encrypted has no such condition.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.core import ConfigMap
 from curve_kube.objects.pods import Pod
 from curve_operator import names

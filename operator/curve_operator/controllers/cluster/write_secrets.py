@@ -11,8 +11,6 @@ names with an unpredictable *suffix*, such as `curve-keyring-1-3f09c1d2e4b5a697`
 current one, and Secrets with any other are *superseded*. Only the *trust Secret*, which has no key, keeps its name.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass

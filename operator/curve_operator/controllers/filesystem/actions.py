@@ -4,8 +4,6 @@ A file system keeps its file data in one or more object stores: S3 buckets, or b
 In every call, `name` is that of the file system, and `reason` is logged when the call is made.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ volume /object-stores/shared.2 and the Deployment shared-objects-2.
 `observed.reported` is what the MDS says. A *restore* is that of a metadata backup, which can lose volumes or labels.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 

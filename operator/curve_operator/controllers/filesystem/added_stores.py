@@ -18,8 +18,6 @@ cause the loss of data.
 The helpers return what is still *pending*, as messages for the status. `observed.reported` is what the MDS says now.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import NamedTuple
 

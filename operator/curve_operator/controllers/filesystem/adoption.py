@@ -4,8 +4,6 @@ They were created after the backup, so the MDS knows their IDs but not their nam
 Any CurveFilesystem that the MDS does not know may be one of them.
 """
 
-from __future__ import annotations
-
 from curve_operator import names
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings

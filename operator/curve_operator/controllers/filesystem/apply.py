@@ -1,7 +1,5 @@
 """Apply the plan of a file system. Errors are reported in the status."""
 
-from __future__ import annotations
-
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveFilesystem
 from curve_operator.clients.mds import MdsConnection

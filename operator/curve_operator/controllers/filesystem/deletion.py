@@ -7,8 +7,6 @@ systems on those volumes therefore counts too.
 `observed.reported` is what the cluster has answered. `observed.volume` is the volume of the first store.
 """
 
-from __future__ import annotations
-
 from curve_operator import names
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem

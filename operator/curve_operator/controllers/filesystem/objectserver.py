@@ -6,8 +6,6 @@ The pods prefer different nodes, but may share one. `observed.only_node` names t
 and is empty if there is no such single node. Kubernetes does not separate running pods, so `_plan_spread` does.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

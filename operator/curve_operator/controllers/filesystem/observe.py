@@ -12,14 +12,11 @@ what the MDS knows of a file system, `store` is the location in which it was cre
 its stores by its own store IDs, which are unrelated to these numbers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from curve_kube import selectors
 from curve_kube.client import KubeClient
@@ -54,15 +51,13 @@ from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 
-T = TypeVar("T")
-
 KINDS = (ConfigMap, Service, Deployment, PodDisruptionBudget)
 TIMEOUT = 15.0
 """The timeout of a query to the metaservers or the object store, in seconds."""
 _STATES = {pb.FILESYSTEM_STATUS_CREATING: "creating", pb.FILESYSTEM_STATUS_READY: "ready"}
 
 
-async def with_timeout(seconds: float, target: str, work: Awaitable[T]) -> T:
+async def with_timeout[T](seconds: float, target: str, work: Awaitable[T]) -> T:
     """Await `work` with a timeout.
 
     Raises:

@@ -12,13 +12,10 @@ volume and Kubernetes objects, and is distinct from its *ID* in the file system'
 the bucket in `spec.tiering`, which receives files that have long been unchanged. All other stores are *regular*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
-from typing import TypeVar
 
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject
@@ -38,8 +35,6 @@ from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.model.holder import Holder
 from curve_storage.model.pool_names import DEFAULT_POOL
-
-K = TypeVar("K", bound=KubeObject)
 
 DELETED = "deleted"
 """The value that replaces the file system ID on an object store's volume before the file system is deleted.
@@ -270,7 +265,7 @@ class ObservedFilesystem(ObservedResource):
         record = self.own_record(store)
         return bool(self.status.id) or (record is not None and record.state == "ready")
 
-    def get(self, kind: type[K], name: str) -> K | None:
+    def get[K: KubeObject](self, kind: type[K], name: str) -> K | None:
         return self.objects.get(kind, name)
 
     def own_record(self, store: str) -> FilesystemRecord | None:

@@ -8,8 +8,6 @@ further stores and metadata partitions. Each step waits for the one before it, u
 of an older metadata backup. If the restore has found it, an administrator can *adopt* it to register it again.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from curve_operator import names

@@ -1,7 +1,5 @@
 """Reconcile one file system: observe, plan, apply, and publish the status."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

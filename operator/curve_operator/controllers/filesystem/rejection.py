@@ -8,8 +8,6 @@ has found it on the metaservers, an administrator can *adopt* it, which register
 `observed.status` is what earlier reconciles have stored in the resource.
 """
 
-from __future__ import annotations
-
 from curve_operator.controllers.filesystem import adoption
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings

@@ -4,8 +4,6 @@ Without S3, the resource provides its own object stores, each behind a Service. 
 of an additional store has the same name followed by a dash and the store's number.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Any

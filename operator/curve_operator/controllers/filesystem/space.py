@@ -4,8 +4,6 @@ The worker is the maintenance worker, which compacts files and deletes unused ob
 present size, and its *limit* is the size to which it can still grow. Both are unknown for S3.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from curve_operator import names

@@ -1,7 +1,5 @@
 """Compute a file system's `status` from its observed state and its plan."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

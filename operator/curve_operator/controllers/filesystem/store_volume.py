@@ -9,8 +9,6 @@ A *restore* is that of a metadata backup. It can *find* volumes on the chunkserv
 These have lost their path and labels, until an administrator *adopts* them under a path.
 """
 
-from __future__ import annotations
-
 from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.controllers.filesystem import adoption

@@ -4,8 +4,6 @@ Unless a file system uses S3, its object servers keep its file contents on a blo
 file system's name. The `with_` functions add what they read to a `ReportedState`, from which the operator plans.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -14,8 +14,6 @@ has answered. `observed.volume` is the volume of the first store, or None if the
 not this file system's. Its `data` is a label with the file system's ID, which step 1 replaces with DELETED.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from curve_operator import names

@@ -17,8 +17,6 @@ For example, a schedule has `keepDeletedDays: 7`, and a sweep records "7". Then 
 schedule and the VolumeSnapshot. The next sweep records "0/TIME", later ones count up, and at 7 the content expires.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

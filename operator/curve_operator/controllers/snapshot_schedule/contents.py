@@ -5,8 +5,6 @@ VolumeSnapshotContent (the *content*), which stands for the data. A snapshot is 
 any more. The state for its expiry is on the content, which outlives the namespace and which tenants cannot change.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ CSI drivers, and thus which PVCs, belong to the cluster.
 The result depends only on objects that every installation of the operator can read, so several of them agree.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ A cluster has a *hold* from a rescue until its acceptance, and whenever its stat
 ready snapshots, and not only the older ones. It thus depends on no clock, and also covers further rescues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Cu
 the schedule names refers to it with an annotation.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The PVCs, VolumeSnapshots and VolumeSnapshotClasses that one snapshot schedule concerns."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ of `plan_schedule`. A *history* is the schedule's VolumeSnapshots of one Persist
 compare chronologically.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

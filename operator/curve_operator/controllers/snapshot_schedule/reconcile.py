@@ -13,8 +13,6 @@ A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Cu
 schedule* is one that the operator creates for the PVCs that no other one backs up (see `defaults`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

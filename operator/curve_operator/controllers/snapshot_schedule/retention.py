@@ -8,8 +8,6 @@ Depending on its class, a VolumeSnapshot is a local snapshot or a *backup*. A ba
 and becomes ready only when its upload has finished.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ A *set* is a group of block PVCs whose snapshots the CSI driver takes at one ins
 has a snapshot in progress, and is skipped. Times are UTC strings, which compare chronologically.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence

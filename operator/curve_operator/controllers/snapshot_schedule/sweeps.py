@@ -11,8 +11,6 @@ A schedule's `keepDeletedDays` says how long its abandoned snapshots are kept. T
 into an annotation of each content, so that it still applies after the schedule has been deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

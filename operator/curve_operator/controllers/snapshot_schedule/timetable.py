@@ -1,7 +1,5 @@
 """Find the runs of a cron schedule around a point in time."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 

@@ -1,7 +1,5 @@
 """The block device interface that the FUSE and NBD front ends serve. `BlockVolume` is the main implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

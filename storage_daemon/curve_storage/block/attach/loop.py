@@ -5,8 +5,6 @@ number. In a container, /dev may lack the nodes of devices that were created aft
 creates them.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os
@@ -117,7 +115,7 @@ def backing_file(device: LoopDevice) -> BackingFile | None:
     try:
         with _OpenDevice(device, os.O_RDONLY) as opened:
             fcntl.ioctl(opened.descriptor, _GET_STATUS, buffer)
-    except (OSError, CurveError):
+    except OSError, CurveError:
         return None
     backing_device, backing_ino, *_ = _INFO.unpack(buffer)
     return BackingFile((os.major(backing_device), os.minor(backing_device)), backing_ino)
@@ -317,7 +315,7 @@ def _cancel_autoclear(device: LoopDevice) -> None:
             fields = list(_INFO.unpack(buffer))
             fields[_INFO_FLAGS] &= ~_AUTOCLEAR
             fcntl.ioctl(opened.descriptor, _SET_STATUS, _INFO.pack(*fields))
-    except (OSError, NotFound):
+    except OSError, NotFound:
         # The device has been unbound in the meantime.
         pass
 

@@ -5,8 +5,6 @@ It has one request in flight at a time. Like qemu and the kernel's client, it re
 The playground's demo, the chaos tests and a benchmark use it to do I/O on a volume without a kernel device.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

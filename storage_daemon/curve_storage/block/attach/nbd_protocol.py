@@ -3,8 +3,6 @@
 It follows the protocol document of the NetworkBlockDevice project. All numbers are big-endian.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
 from struct import Struct
@@ -189,8 +187,8 @@ class Negotiation:
             return 4
         if len(data) < OPTION.size:
             return 0
-        length: int
-        magic, option, length = OPTION.unpack_from(data)
+        header: tuple[bytes, int, int] = OPTION.unpack_from(data)
+        magic, option, length = header
         if magic != OPTION_MAGIC or length > _MAX_OPTION:
             raise InvalidArgument("invalid NBD option header")
         if len(data) < OPTION.size + length:

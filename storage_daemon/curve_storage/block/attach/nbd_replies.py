@@ -7,8 +7,6 @@ Each reply repeats the *cookie* that the client chose for its request. A client 
 gets another header on the replies to its reads. NBD calls such a reply a *chunk*, which is not a volume's chunk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

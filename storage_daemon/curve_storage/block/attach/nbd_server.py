@@ -14,8 +14,6 @@ A connection is *saturated* while too much is in flight or the client does not r
 pause. The flag FUA (force unit access) asks for a change to be durable before it is acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 Only root can access it. Reads and writes use direct I/O and run in parallel; caching happens in the loop device above.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -12,8 +12,6 @@ chunk last changed. If the disks are reverted to an earlier state, a version can
 comes with a random *stamp*, which was chosen when the next snapshot was taken.
 """
 
-from __future__ import annotations
-
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.copyset.volume_cuts import snapshot_gone_error
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap

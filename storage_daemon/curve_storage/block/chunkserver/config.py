@@ -4,8 +4,6 @@ A *layer* is a file with the blocks of a chunk that were written after a snapsho
 data that it shares with its source.
 """
 
-from __future__ import annotations
-
 from pydantic import Field, ValidationInfo, field_validator
 
 from curve_storage.model.disk_processes import MAX_PROCESSES

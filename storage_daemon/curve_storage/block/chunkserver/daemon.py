@@ -12,8 +12,6 @@ Startup proceeds in this order:
 The *file pool* (`self.pool`) is the disk's stock of preallocated chunk files, not a pool of disks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

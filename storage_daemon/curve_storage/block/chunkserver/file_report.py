@@ -6,8 +6,6 @@ file with its last saved state, tells to which stack it belongs. Every write car
 which each snapshot raises.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

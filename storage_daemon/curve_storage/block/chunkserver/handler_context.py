@@ -4,8 +4,6 @@ A handler is a plain function that runs on the event loop. It refuses a request 
 `spawn` only if it has to wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from functools import partial

@@ -6,8 +6,6 @@ The restored MDS does not know what happened after its backup, and reconstructs 
 *generation* rises when a restore allocates it again, so that the older allocation can be recognized.
 """
 
-from __future__ import annotations
-
 from curve_storage.aio.pacing import batches
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.units import CHUNKS_PER_SEGMENT

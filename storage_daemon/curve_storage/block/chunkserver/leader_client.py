@@ -1,7 +1,5 @@
 """Ask a copyset's leader for a read index on behalf of one of its followers (see `wire.replica_reads`)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.block.chunkserver.messages import decode

@@ -1,7 +1,5 @@
 """The entry point of `curve-chunkserver --config FILE`. `replica_server.entrypoint` documents the exit codes."""
 
-from __future__ import annotations
-
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.block.chunkserver.processes import supervisor

@@ -1,14 +1,8 @@
 """Headers of the chunkserver's infrequent data-plane requests, which are encoded as MessagePack maps."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 import msgspec
 
 from curve_storage.consensus.api import Buffer
-
-StructT = TypeVar("StructT", bound=msgspec.Struct)
 
 
 class GroupMeta(msgspec.Struct):
@@ -53,5 +47,5 @@ class AllocateMeta(msgspec.Struct):
     generation: int = 0
 
 
-def decode(kind: type[StructT], meta: Buffer) -> StructT:
+def decode[StructT: msgspec.Struct](kind: type[StructT], meta: Buffer) -> StructT:
     return msgspec.msgpack.decode(meta, type=kind)

@@ -4,8 +4,6 @@ The *pool* is the disk's stock of preallocated chunk files. `host` runs the Raft
 corrupt. The replicas in `copysets.damaged` are not run at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles

@@ -13,8 +13,6 @@ snapshots or is a clone, a view of a chunk is assembled from several files, its 
 volume that is being restored are still only in the backup, so a read of them is refused.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 from typing import Final
 

@@ -4,8 +4,6 @@ Leases are kept only in the memory of the leader that granted them. A new leader
 one just before the election.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from curve_storage.clock import Clock

@@ -16,8 +16,6 @@ written to its source. A replica therefore *confirms* each new stamp before it s
 itself, and applies it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from time import perf_counter

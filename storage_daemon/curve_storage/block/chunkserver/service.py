@@ -7,8 +7,6 @@ barrier* waits until this replica has confirmed that it leads and has applied al
 with the blocks that were written to a chunk after a snapshot.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

@@ -14,13 +14,10 @@ The blocks of a chunk that are written after a snapshot go to a new file, a *lay
 which for a cloned chunk also names its *origin*.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -48,18 +45,6 @@ from curve_storage.wire.snapshots import (
 )
 from curve_storage.wire.token import CLUSTER_SCOPE, SNAPSHOT
 
-MetaT = TypeVar(
-    "MetaT",
-    bound=ChangedBlocksRequest
-    | CloneRequest
-    | CutRequest
-    | ReleaseRequest
-    | RetireRequest
-    | VolumeRequest
-    | FactsRequest
-    | KeyRecordsRequest,
-)
-
 
 class SnapshotService:
     """The handlers for snapshots and clones."""
@@ -85,9 +70,16 @@ class SnapshotService:
         changes = self._handler(ChangedBlocksRequest, partial(list_changes, self._chunks.context))
         server.handle(MessageType.CHANGED_BLOCKS, changes, scope=SNAPSHOT)
 
-    def _handler(
-        self, kind: type[MetaT], work: Callable[[Copyset, MetaT], Awaitable[object]]
-    ) -> Callable[[Request], None]:
+    def _handler[
+        MetaT: ChangedBlocksRequest
+        | CloneRequest
+        | CutRequest
+        | ReleaseRequest
+        | RetireRequest
+        | VolumeRequest
+        | FactsRequest
+        | KeyRecordsRequest
+    ](self, kind: type[MetaT], work: Callable[[Copyset, MetaT], Awaitable[object]]) -> Callable[[Request], None]:
         """Return a handler that runs `work` at the copyset's leader and replies with its result."""
 
         async def serve(request: Request, meta: MetaT) -> None:

@@ -1,7 +1,5 @@
 """Counters and latencies of chunk I/O, for Prometheus and for the rates in heartbeats."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -5,8 +5,6 @@ sparse files with the writes after a snapshot. The pool gives up `layer_share` f
 here holds the files of removed replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets

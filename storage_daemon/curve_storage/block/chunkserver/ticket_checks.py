@@ -1,7 +1,5 @@
 """The checks that read tickets and write tickets have in common, and the metric of their refusals."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.clock import Clock

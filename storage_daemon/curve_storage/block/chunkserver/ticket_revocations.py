@@ -14,8 +14,6 @@ chunk with the number 7 came before the ticket and does not affect it, whereas o
 leader that has applied the mutations up to 9 refuses the ticket too, because 8 or 9 may have been such a discard.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.block.chunkserver.copyset.writer_table import WritePosition, WriterTable

@@ -10,8 +10,6 @@ no `await` between that check and the reply. If the leader is not sure to be up 
 is.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 from typing import Final
 

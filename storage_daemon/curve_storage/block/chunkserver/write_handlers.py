@@ -12,8 +12,6 @@ oldest one that it still waits for. `sn` is the volume's snapshot sequence numbe
 After a snapshot or in a clone, a write may go to a *layer*, a sparse file on top of the chunk's ordinary file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter

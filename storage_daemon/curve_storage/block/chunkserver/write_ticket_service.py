@@ -5,8 +5,6 @@ refuses a ticket that is known to be used or revoked, but the final decision on 
 by the copyset's `writer_table`.
 """
 
-from __future__ import annotations
-
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset import commands

@@ -13,8 +13,6 @@ holds back is sent when its copyset has no more writes in flight, or at the next
 checks the requests in flight four times a second. A `group` is the ID of a copyset's Raft group.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -7,8 +7,6 @@ For example, a unit has 32 KiB, so the block at offset 40 KiB lies 8 KiB into un
 of a 12 KiB input. Its ciphertext depends only on its own data and position, so the first 8 KiB may be anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

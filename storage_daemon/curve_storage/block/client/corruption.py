@@ -1,7 +1,5 @@
 """Handle blocks of which no replica is intact: name their place in the volume, and read around them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

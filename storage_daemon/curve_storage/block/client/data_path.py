@@ -13,8 +13,6 @@ one to all copysets. When B sees that, it takes the snapshot before it applies t
 the snapshot, no write that follows it is in the snapshot either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final

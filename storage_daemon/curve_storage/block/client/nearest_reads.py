@@ -34,8 +34,6 @@ epochs. That suffices for a client with a machine ID: the MDS gives every writer
 machine itself, the volume host lets only one process at a time serve a volume. Other clients get no lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -363,7 +361,7 @@ class NearestReads:
             reply = await self._calls.call(_READ_INDEX, route.group, pack, b"", length=ANY_LENGTH)
             granted = msgspec.msgpack.decode(reply.meta, type=ReadIndexReply)
             index.finish_renewal(granted.index, requested_at, has_lease=granted.has_lease)
-        except (CurveError, msgspec.DecodeError):
+        except CurveError, msgspec.DecodeError:
             # The reads go to the leader, and get the error there if it concerns them.
             index.cancel_renewal()
             self._speed_of(index.address).record_failure(self._monotonic())

@@ -9,8 +9,6 @@ As on any disk, overlapping whole-block writes that are in flight together may b
 needs an order must wait for the first write before it submits the second.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -15,8 +15,6 @@ A read must return data that is at least as new as that of every request to its 
   one that timed out or that a crashed process had sent. So does the lookup of a segment, which can allocate it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.units import BLOCK_SIZE

@@ -7,8 +7,6 @@ happening. Meanwhile the leaders are measured under the same load. If they are n
 the network is the limit, such a latency no longer counts as slow.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.units import KiB

@@ -5,8 +5,6 @@ not arrived with NotRestored. The reader then calls `RestoreWaiter.wait` and rep
 the same way, waiting longer cannot help, so the reader raises the error that `wait` has returned.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

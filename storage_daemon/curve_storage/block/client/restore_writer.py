@@ -4,8 +4,6 @@ Each block starts as *unrestored*, until an application writes or discards it or
 The chunkservers apply a fill only to unrestored blocks, so it never overwrites newer data.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from functools import partial
 

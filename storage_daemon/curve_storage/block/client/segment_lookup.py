@@ -4,8 +4,6 @@ Lookups are retried for as long as the volume's I/O would be. The *session* is t
 *generation* rises each time that it is reopened.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

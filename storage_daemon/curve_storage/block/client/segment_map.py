@@ -7,8 +7,6 @@ A large volume has many segments, so all are stored packed (about 300 bytes each
 unpacked ones are also kept as lists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from typing import Final

@@ -10,8 +10,6 @@ writing within an epoch. A chunkserver rejects a writer once it knows a higher p
 *token* proves to chunkservers that the MDS has granted access.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

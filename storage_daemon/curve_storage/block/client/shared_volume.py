@@ -15,13 +15,10 @@ The MDS opens a session only after all copysets have fenced the earlier epochs. 
 refused, its earlier attempts can therefore no longer be applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import StopRepeating, idle, repeat
@@ -50,7 +47,6 @@ MIN_TURN_SECONDS = 1.0
 """How long automatic ownership is left to another node, so that nodes that write concurrently all make progress."""
 _RETRY_SECONDS = 0.2
 _log = logs.get("client")
-T = TypeVar("T")
 
 
 class SharedVolume:
@@ -208,7 +204,7 @@ class SharedVolume:
         else:
             done(result, error)
 
-    async def _run_in_any_session(self, request: Callable[[BlockVolume], Awaitable[T]]) -> T:
+    async def _run_in_any_session[T](self, request: Callable[[BlockVolume], Awaitable[T]]) -> T:
         """Run a request that needs no ownership, repeating it whenever its session ends."""
         while True:
             session = await self.wait_for_session()

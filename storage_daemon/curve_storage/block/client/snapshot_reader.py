@@ -8,8 +8,6 @@ A rollback gives a segment other chunks, which a chunkserver traces back to the 
 flattening, the result includes blocks that have not changed. It never omits one that has.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
@@ -233,7 +231,7 @@ class SnapshotReader:
     def _chunks_of(self, segment: int) -> segment_map.Chunks:
         return segment_map.unpack(self._segments[segment].packed) if segment in self._segments else []
 
-    async def chunks(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[ChunkChange, None]:
+    async def chunks(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[ChunkChange]:
         """Yield the blocks that have data, in ascending order, starting with the chunk that contains `offset`.
 
         With `base_sn`, yield the blocks that may differ from that older snapshot instead.
@@ -246,7 +244,7 @@ class SnapshotReader:
                 for change in changes:
                     yield change
 
-    async def _windows(self, base_sn: int, offset: int) -> AsyncGenerator[list[ChunkChange], None]:
+    async def _windows(self, base_sn: int, offset: int) -> AsyncGenerator[list[ChunkChange]]:
         """Yield the results of `chunks` in one list for every CONCURRENT_SEGMENTS segments."""
         base = await self._open_base(base_sn) if base_sn else None
         try:
@@ -260,7 +258,7 @@ class SnapshotReader:
             if base is not None:
                 await base.close()
 
-    async def estimate_chunks(self) -> AsyncGenerator[ChunkChange, None]:
+    async def estimate_chunks(self) -> AsyncGenerator[ChunkChange]:
         """Yield the chunks that may have data in ascending order, with bitmaps that may include unwritten blocks.
 
         Unlike `chunks`, this makes the chunkservers open no files.
@@ -281,7 +279,7 @@ class SnapshotReader:
         selected = [chunks[index - segment * CHUNKS_PER_SEGMENT] for index in indexes]
         return self._describe(segment, await self._ask(segment, None, with_tags_of=selected))
 
-    async def extents(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[tuple[int, int], None]:
+    async def extents(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[tuple[int, int]]:
         """Yield the (offset, length) byte ranges of the snapshot that have data, none of which starts before `offset`.
 
         With `base_sn`, yield the ranges that may differ from that older snapshot instead.

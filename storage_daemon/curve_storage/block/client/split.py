@@ -1,7 +1,5 @@
 """Split a byte range of a volume into requests that a chunkserver accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

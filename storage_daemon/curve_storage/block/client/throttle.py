@@ -1,7 +1,5 @@
 """Enforce a volume's limits on IOPS and bandwidth in the client."""
 
-from __future__ import annotations
-
 from curve_storage.client.token_bucket import TokenBucket
 
 

@@ -23,8 +23,6 @@ between the read and the write of a partial block, which would undo them. Reads 
 range there before it completes, so that no later read of it comes from a replica that has not applied it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ In the output, PID is that of the data process, and TAKEOVERS counts how often i
 the pause of I/O during an upgrade.
 """
 
-from __future__ import annotations
-
 import contextlib
 from enum import StrEnum
 from typing import Annotated, Any

@@ -8,15 +8,13 @@ data that this backup has added to the store. KEY names the keyring's key that i
 of a volume's snapshot. After an *instant* restore, the volume is usable before its data has been copied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 from rich.text import Text
@@ -45,7 +43,6 @@ app = typer.Typer(
     help="Back up volumes and shared files to an object store, and restore them in any cluster.", no_args_is_help=True
 )
 
-T = TypeVar("T")
 BackupArgument = Annotated[
     str, typer.Argument(metavar="BACKUP", help="The backup's ID, /VOLUME@NAME or FILESYSTEM/DIRECTORY@NAME.")
 ]
@@ -82,7 +79,7 @@ async def connect_service(config: Path | None) -> AsyncIterator[BackupClient]:
         yield BackupClient(mds, load_client_config(config).tls)
 
 
-def call_service(config: Path | None, call: Callable[[BackupClient], Awaitable[T]]) -> T:
+def call_service[T](config: Path | None, call: Callable[[BackupClient], Awaitable[T]]) -> T:
     """Run `call` with a client for the snapshotclone service, and return its result."""
     return call_mds(config, lambda mds: call(BackupClient(mds, load_client_config(config).tls)))
 

@@ -1,7 +1,5 @@
 """The command `curve backup export`, which reads backups without a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

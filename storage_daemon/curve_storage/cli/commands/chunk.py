@@ -15,8 +15,6 @@ to which chunk a layer belongs. The less obvious fields of the output are:
 Birth and owned blocks exist only if the volume has had snapshots or is a clone.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated

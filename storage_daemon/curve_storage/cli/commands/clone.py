@@ -1,7 +1,5 @@
 """The `curve volume` commands that clone, flatten and roll back volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `curve dashboard` command, which serves the web dashboard on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Annotated

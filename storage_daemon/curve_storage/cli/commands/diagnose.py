@@ -1,7 +1,5 @@
 """The commands that diagnose a cluster: `doctor`, `explain`, `top`, `impact`, `protection` and `support-bundle`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The `curve feature-level` commands, which show and raise the cluster's feature level."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

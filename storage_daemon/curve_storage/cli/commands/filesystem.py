@@ -5,14 +5,12 @@ data is what applications can read. The help of `usage` explains the other kinds
 mount's data process was replaced after it died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -65,7 +63,6 @@ from curve_storage.untrusted import shell_word
 
 app = typer.Typer(help="Create, mount, inspect and delete shared file systems.", no_args_is_help=True)
 
-T = TypeVar("T")
 HOST_TIMEOUT = 90.0
 _MAX_SYMLINKS = 40
 """The maximum number of symbolic links followed when resolving a mount point, as in Linux."""
@@ -109,7 +106,7 @@ LOCAL_COLUMNS = (
 )
 
 
-def run_on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
+def run_on_cluster[T](config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
     """Connect to the cluster, run `work` with the connection, and return its result."""
 
     async def connected() -> T:

@@ -1,7 +1,5 @@
 """The `curve fs partitions` command, which shows and adds the metadata partitions of a file system."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated, Any
 

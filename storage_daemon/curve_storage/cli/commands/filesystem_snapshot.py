@@ -1,7 +1,5 @@
 """The `curve fs snapshot` commands and `curve fs clone`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext

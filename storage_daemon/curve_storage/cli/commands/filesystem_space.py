@@ -5,8 +5,6 @@ garbage is kept before it is deleted. A *dump* is an export of the metadata, whi
 them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Annotated, Any
 

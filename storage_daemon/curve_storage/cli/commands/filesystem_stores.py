@@ -10,8 +10,6 @@ A drain takes a store through these phases:
 Before each of its steps, the worker waits for the *lagging* sessions, such as mounts, that may not know the phase yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Annotated, Any

@@ -3,8 +3,6 @@
 Each command imports its implementation when it runs, because loading RocksDB would slow down every other command.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager

@@ -4,8 +4,6 @@
 that is passed with it: ROOT_INO selects partition 0, and `partition_inos` has one inode of each partition.
 """
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Annotated, Any
 

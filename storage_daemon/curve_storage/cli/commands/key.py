@@ -9,8 +9,6 @@ The STATE of a key is the first of these that applies:
     unused    Nothing needs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Annotated, Any

@@ -5,8 +5,6 @@ that the backup lacks (`volume_found`). It is listed until an administrator acce
 giving it a name. `State.prefix` is the prefix of this cluster's keys in etcd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

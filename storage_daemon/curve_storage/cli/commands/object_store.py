@@ -5,8 +5,6 @@ The volume has an *index* of where each object is, and a *free map* of the unuse
 requests, so a rebuild writes lost markers again.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """The `curve playground` commands, which run a complete cluster as processes on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -5,8 +5,6 @@ replication while this site was the standby, and `diverged` the snapshots of wha
 until a user deletes them. `message` says what the replication is waiting for, or why it fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

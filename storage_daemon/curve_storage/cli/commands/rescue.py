@@ -1,7 +1,5 @@
 """The `curve rescue` command, which declares disks lost so that the cluster continues without them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 

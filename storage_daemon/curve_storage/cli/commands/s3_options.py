@@ -1,7 +1,5 @@
 """Build the S3 options of a command from its flags and the standard AWS environment variables."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

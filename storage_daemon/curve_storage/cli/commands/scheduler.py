@@ -1,7 +1,5 @@
 """The `curve scheduler` commands, which control the schedulers that move replicas and leaders."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -5,8 +5,6 @@ been deleted, but is kept for its *dependants*, the volumes that share its data.
 volume, and `written_after` the bytes per replica that were written between it and the next snapshot.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Annotated, Any
 

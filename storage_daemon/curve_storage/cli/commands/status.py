@@ -1,7 +1,5 @@
 """The `curve status` command, which summarizes the health and capacity of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Annotated, Any

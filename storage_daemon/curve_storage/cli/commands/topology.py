@@ -1,7 +1,5 @@
 """The `curve server`, `chunkserver`, `pool` and `copyset` commands, which manage the cluster's topology."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The `curve version` command and the `--version` option."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

@@ -1,7 +1,5 @@
 """The `curve volume` commands that manage volumes and directories through the MDS."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The `curve fs warmup` command, which needs only a mounted directory and no access to the cluster."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 

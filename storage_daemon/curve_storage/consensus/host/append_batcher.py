@@ -15,8 +15,6 @@ which gets a lone write at once. The other follower's message is *held* until th
 To Raft, this is only a delay in the network. It does not change what counts as committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

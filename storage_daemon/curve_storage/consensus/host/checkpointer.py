@@ -13,8 +13,6 @@ task of its own, so that it does not delay those of the other groups. The WAL's 
 is how many it may have, `files` how many exist, and `free` those that are ready for use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -13,8 +13,6 @@ entries in large frames are the exception: members keep entries in memory for a 
 frame alive.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from struct import error as StructError
 from typing import Final

@@ -3,8 +3,6 @@
 The *host* (`RaftHost`) runs all Raft groups of one chunkserver or metaserver, and performs the I/O for their `engine`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol

@@ -3,8 +3,6 @@
 A hung disk returns no error, and the process keeps responding on the network, so only the wait reveals the fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -8,8 +8,6 @@ A group's log holds the entries after `base_index`, and still needs those after 
 its segment files: `limit` is how many it may have, `files` how many exist, and `free` how many are ready for use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

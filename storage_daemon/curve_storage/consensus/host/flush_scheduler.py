@@ -12,8 +12,6 @@ An iteration can have many flushes of the first kind, but only one of the second
 the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

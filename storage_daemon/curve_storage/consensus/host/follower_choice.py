@@ -12,8 +12,6 @@ out the time by which it was slower than a race. The preference ends early if th
 late, and the comparisons continue until the budget has recovered. Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 ACK_WAIT_SECONDS: Final = 0.003

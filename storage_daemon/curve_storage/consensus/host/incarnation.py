@@ -7,8 +7,6 @@ The file holds the number and the CRC32C of its digits. If the file is damaged, 
 time in microseconds, which is larger than any possible number of restarts.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -3,8 +3,6 @@
 The *host* (`RaftHost`) runs all Raft groups of one chunkserver or metaserver. A damaged replica has no `raft`.
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.api import Role
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.telemetry import metrics

@@ -16,8 +16,6 @@ entry or repairs them from another replica. If no later entry explains the loss 
 the command is not sent, and the leader's replica counts as damaged (see `_check_superseded`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

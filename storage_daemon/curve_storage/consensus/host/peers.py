@@ -17,8 +17,6 @@ out is kept apart for a while, so that a chunkserver can estimate how many new c
 it returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

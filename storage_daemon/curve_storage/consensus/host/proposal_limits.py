@@ -4,8 +4,6 @@ All groups of the host share one write-ahead log (WAL), which is *stalled* while
 both toward the host's total and toward its group's `waiting_bytes`.
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.config import ConsensusConfig
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.consensus.wal.shared_log import SharedLog

@@ -15,8 +15,6 @@ Every frame carries the sender's *notice*, a 16-bit status word in which a chunk
 supplies this server's. `notices` has those of the live peers, and `last_notices` those of peers that have gone silent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

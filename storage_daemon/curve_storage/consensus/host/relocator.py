@@ -16,8 +16,6 @@ remedies that applies:
 `EntryRewriter` does the writing. The WAL may have up to `pool.limit` segments, and is *stalled* while it is full.
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.host.context import RaftHostContext
 from curve_storage.consensus.host.entry_rewriter import EntryRewriter
 from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator

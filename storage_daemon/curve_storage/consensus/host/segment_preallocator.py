@@ -3,8 +3,6 @@
 After each job, `host.schedule` lets the Raft engine run, so that it can use the new file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

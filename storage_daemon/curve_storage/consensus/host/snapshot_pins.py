@@ -4,8 +4,6 @@ Such entries are *pinned*: the write-ahead log (WAL) keeps a group's entries aft
 a checkpoint covers them. A pin lasts for the transfer and up to a minute longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import NamedTuple
 

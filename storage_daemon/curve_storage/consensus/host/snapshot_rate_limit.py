@@ -4,8 +4,6 @@ If clients write faster than the limit, a member would need one snapshot after a
 snapshots may go 1, 1, 2, 4, 8, ... times as fast as the limit, until it has caught up.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.consensus.host.context import RaftHostContext

@@ -10,8 +10,6 @@ broken connection. A group receives one transfer at a time. Until the commit, th
 machine's *sink*, whose `held` describes the data that the replica already has and that the sender may leave out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import dataclass, field

@@ -15,8 +15,6 @@ the changes made during the transfer, that index *advances*, and the commit tell
 `group.raft` becomes None if the replica is found corrupt, which can happen during any `await`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

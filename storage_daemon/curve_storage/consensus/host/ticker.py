@@ -3,8 +3,6 @@
 `raft_host`, which runs all Raft groups of a server, uses one for them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

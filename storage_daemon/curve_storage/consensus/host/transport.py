@@ -7,8 +7,6 @@ A frame's header carries the sender's *incarnation*, a number that rises with ea
 word in which a chunkserver reports its free space. `Peers` records these, and tells the engine about dead peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

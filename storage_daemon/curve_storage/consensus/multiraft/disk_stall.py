@@ -7,8 +7,6 @@ has kept up for a probation period.
 A group's `raft` is its *core*, which runs the Raft algorithm. It is None while the replica is damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -22,8 +22,6 @@ A replica can be in three exceptional states:
 In the last two, the core's `hold_apply` flag keeps it from handing out committed entries.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, Final

@@ -5,8 +5,6 @@ payloads outside the WAL, and the `overwrite_gate` then holds back any command t
 `prefetcher` reads from the disk in advance, so that applying an entry does not block the event loop.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Coroutine
 from typing import Any, Protocol

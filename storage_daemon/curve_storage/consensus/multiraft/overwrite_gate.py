@@ -9,8 +9,6 @@ followed by one that may overwrite its payload, it is committed.* Writes to the 
 together, so commands seldom wait, and then only for one commit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from curve_storage.consensus.api import Buffer

@@ -5,8 +5,6 @@ holds its term, its vote, and the entries after `base_index`. The entries after 
 the log must have all of them. Otherwise the replica is marked as corrupt, and gets no Raft core.
 """
 
-from __future__ import annotations
-
 import random
 
 from curve_storage.consensus.api import Membership, StateMachine

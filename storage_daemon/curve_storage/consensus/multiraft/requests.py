@@ -8,8 +8,6 @@ Each request carries an opaque token, which is passed back to the `EngineListene
 - A read waits in `Group.reads` until the Raft core reports its outcome in a `Ready`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from curve_storage.consensus.multiraft.group import EngineListener, Group, LoggedProposal

@@ -1,7 +1,5 @@
 """Describe the state of a Raft replica for the server that runs it, which reports it to the MDS."""
 
-from __future__ import annotations
-
 from curve_storage.consensus.api import GroupStatus, Role
 from curve_storage.consensus.multiraft.group import Group
 

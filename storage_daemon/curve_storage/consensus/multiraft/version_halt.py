@@ -7,8 +7,6 @@ Because it cannot serve clients, it starts an election only after the other vote
 win, for example if it alone has the newest entries; it then transfers leadership to the next voter.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The monotonic time that all components of one Raft core share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 NEVER: Final = float("inf")

@@ -22,8 +22,6 @@ entries but does not vote. In a leadership *transfer*, the leader sends TIMEOUT_
 requests then override the lease. Section numbers refer to Ongaro's dissertation on Raft.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

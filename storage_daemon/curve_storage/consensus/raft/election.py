@@ -10,8 +10,6 @@ duration that was configured before it. Only a leadership transfer, which the le
 `core.Raft` calls these methods and changes the member's role according to their results.
 """
 
-from __future__ import annotations
-
 import random
 
 from curve_storage.consensus.config import RaftConfig

@@ -14,8 +14,6 @@ Every reply, unless it rejects an append, acknowledges the entries up to `min(ve
 `log.base` is the last entry that this member has discarded, and `log.persisted` the last one on its disk.
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.entry import CONFIG, LogEntry
 from curve_storage.consensus.raft.clock import NEVER, RaftClock

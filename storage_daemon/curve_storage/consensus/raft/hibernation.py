@@ -9,8 +9,6 @@ client's request. The host also wakes it if the leader's process restarts or fal
 noticed.
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.raft.clock import RaftClock
 from curve_storage.consensus.raft.log import RaftLog
 from curve_storage.consensus.raft.messages import HIBERNATE, HIBERNATE_REPLY, Message

@@ -19,8 +19,6 @@ The class connects these components, each of which has its own module:
 An idle group *hibernates*: it sends no heartbeats until `wake`. "The dissertation" is Diego Ongaro's on Raft.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_storage.consensus.api import Buffer

@@ -8,8 +8,6 @@ The *lease* is the time after each message from the leader during which a voter 
 the leader answer reads from its own state (*lease reads*).
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.raft.clock import NEVER, RaftClock
 from curve_storage.consensus.raft.log import RaftLog

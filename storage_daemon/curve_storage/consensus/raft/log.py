@@ -17,8 +17,6 @@ A membership takes effect as soon as its entry is appended, and is reverted if t
 §4.1).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from typing import Final

@@ -17,8 +17,6 @@ the state becomes FAILED.
 `log.config_index` is the index of the latest membership, so `config_index > commit` means that it is not committed yet.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.consensus.api import Membership

@@ -1,7 +1,5 @@
 """The messages between Raft members, and the types that a Raft core exchanges with its host."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 

@@ -11,8 +11,6 @@ The `send_` methods build the messages of each kind. A `stamp` is the leader's s
 echo. In a reply, `last` is the last index of this member's log, and `lease_ns` is how long it now refuses votes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.consensus.entry import HardState, LogEntry

@@ -5,8 +5,6 @@ vote and entries to persist, the committed entries to apply and the reads to ans
 A `Ready` with something to persist has a number, with which the host later reports that it is durable.
 """
 
-from __future__ import annotations
-
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.raft.leader import Leadership

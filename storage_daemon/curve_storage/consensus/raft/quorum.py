@@ -1,7 +1,5 @@
 """Quorum arithmetic for simple and joint memberships (dissertation §4.3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from curve_storage.consensus.api import Membership

@@ -14,8 +14,6 @@ and is not registered here. Any other read passes through these lists:
 4. `done`, from which the host takes it. If leadership is lost before that, it goes to `failed`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from curve_storage.consensus.config import RaftConfig

@@ -17,8 +17,6 @@ Before an accepting reply reaches the `after_` methods, the caller has passed it
 that has raised `match`, it has also ended the state PROBE.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.consensus.config import RaftConfig

@@ -5,8 +5,6 @@ other members takes. If its disk is far slower, it applies committed entries lat
 equally slow, nothing is detected, because no other leader would do better.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.consensus.config import RaftConfig

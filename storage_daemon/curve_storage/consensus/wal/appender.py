@@ -13,8 +13,6 @@ old entries that a group still needs are moved or copied to the end of the WAL. 
 The methods of `LogAppender` are private because only its subclasses call them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ displace data that clients do read. O_DIRECT needs aligned offsets and memory, s
 aligned buffer. `python -m bench.micro.direct_io` measures both ways.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The file operations of the write-ahead log, behind an interface so that simulations can lose and tear writes."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence

@@ -15,8 +15,6 @@ as the base, and replays the later records. It can thus meet a truncation or a r
 Both can move the base back. That is how relocated copies bring back the needed entries of a reclaimed segment.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable

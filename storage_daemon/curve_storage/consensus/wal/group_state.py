@@ -1,7 +1,5 @@
 """The WAL record that holds a Raft group's durable state apart from its entries."""
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.consensus.api import Buffer

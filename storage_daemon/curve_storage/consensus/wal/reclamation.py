@@ -10,8 +10,6 @@ can be reclaimed, and the other four count as needed. A and B are *blocking*, be
 Nothing is reclaimed on the strength of a record that is not durable yet, because a crash would undo that record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from curve_storage.consensus.config import LogConfig

@@ -40,8 +40,6 @@ usually a Raft log index. The position of `pack_position`, `segment_of` and `off
 WAL.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final, NamedTuple
 

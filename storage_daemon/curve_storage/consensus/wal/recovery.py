@@ -19,8 +19,6 @@ A segment can be damaged so badly that it is taken for a free file. What reveals
 - The loss of the only segment leaves an empty WAL, which has no record of the replicas on the disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_storage.consensus.wal.disk import DiskFile

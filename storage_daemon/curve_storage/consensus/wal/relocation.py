@@ -18,8 +18,6 @@ There are two ways to relocate entries:
 A group's log holds the entries after `base_index`, and still needs those after `releasable()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -14,8 +14,6 @@ lost nothing. Group B has 8 before it and 10 after it, and is corrupt. Group C h
 that C is complete. It counts as corrupt too, because a lost vote or entry must never go unnoticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

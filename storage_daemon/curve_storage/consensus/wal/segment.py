@@ -5,8 +5,6 @@ records, and the file is reused once no group needs it. Every record begins with
 first four bytes are a constant, the *magic*. A file is *live* if it begins with a valid header, and otherwise *free*.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.consensus.wal.disk import DiskFile

@@ -9,8 +9,6 @@ keep old segments in use, and a full file system cannot provide a new file for t
 the next file that is created or recycled replaces it.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from typing import Final

@@ -6,8 +6,6 @@ of the record's data. Files are reused, so valid records of an older segment may
 Every write to a segment begins with a BATCH record, and is made only when everything before it is durable.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from crc32c import crc32c

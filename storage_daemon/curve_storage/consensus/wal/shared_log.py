@@ -13,8 +13,6 @@ The base classes encode records (`appender`), move old entries to the end of the
 segments that no group needs any more (`reclamation`).
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable

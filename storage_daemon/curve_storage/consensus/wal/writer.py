@@ -4,8 +4,6 @@ While the disk is fast, small batches are written directly on the event loop, wh
 batch. Large batches, and all batches while the disk is slow, are written by a dedicated thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

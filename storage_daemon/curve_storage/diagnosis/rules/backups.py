@@ -1,7 +1,5 @@
 """Report the PVCs that would be lost with the cluster, although nobody has opted out of their backups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find the settings with which a compromised workload node can reach more than the storage of its own pods."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final

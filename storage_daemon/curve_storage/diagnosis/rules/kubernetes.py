@@ -7,8 +7,6 @@ symptoms, and only the first is used. A `yield` therefore acts like a `return`.
 as missing first checks that its list is not among them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple

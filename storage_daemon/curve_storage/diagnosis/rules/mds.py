@@ -6,8 +6,6 @@ node/NAME/COMPONENT or pool/NAME. `diagnosis.causes` treats one finding as the e
 overlap or, if one has none, if it is about the same claims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -5,8 +5,6 @@ computed. A *claim* is a PVC, or a volume that has none. The thresholds come fro
 alert rules share.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ leader. `state.volumes_on` returns the names of the volumes with data in a repli
 `state.unknown` names the fields of the state that could not be read.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final

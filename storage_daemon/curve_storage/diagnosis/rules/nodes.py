@@ -4,8 +4,6 @@ A *scrape* is an attempt to read a daemon's metrics. `state.replica_doubt` is se
 of replicas yet.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 

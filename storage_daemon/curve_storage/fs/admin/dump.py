@@ -7,8 +7,6 @@ files. The partitions are exported one after another, beginning with partition 0
 `partition_ino` is any inode number in a partition, and routes a request to it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

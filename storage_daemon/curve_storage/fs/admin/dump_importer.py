@@ -9,8 +9,6 @@ Partition 0 was dumped first, so it can lack what was created in the others whil
 - the entries of new snapshots in its list. `abandon_unlisted_snapshots` has those snapshots removed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -11,8 +11,6 @@ Both functions end the mount's session in every partition, and then make the obj
 The CSI controller also calls `release`, for a failed node's mount that another node is waiting for.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -12,8 +12,6 @@ A slice has a *sequence number* (`seq`) within its file, or 0 if only snapshots 
 as *blocks*. The high bits of an inode number (`ino >> INO_BITS`) are the number of its partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

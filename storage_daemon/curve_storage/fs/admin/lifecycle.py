@@ -21,8 +21,6 @@ A *location* is the address of a store. That of store 0 is in the MDS's record (
     `table.entries[id].location`   ""            its address   the marker's content, and the key of the store's options
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress

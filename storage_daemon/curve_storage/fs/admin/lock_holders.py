@@ -1,7 +1,5 @@
 """List the locks of a file without mounting its file system."""
 
-from __future__ import annotations
-
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import paths
 from curve_storage.fs.admin.lifecycle import admin_access

@@ -4,8 +4,6 @@ The *marker* names the file system to which a store belongs. Without it, mounts 
 recreated only if the store demonstrably has this file system's data, judging by a sample of its objects.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

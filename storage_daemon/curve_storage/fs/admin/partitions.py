@@ -4,8 +4,6 @@ An inode number has its partition's number above the low INO_BITS bits. A reques
 number that it is sent with: ROOT_INO for partition 0, and a `partition_ino` for any partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Find files by their paths without mounting the file system."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator

@@ -9,8 +9,6 @@ the root has a *referral*, an entry that assigns the name to that partition (see
 partition of the inode number that is passed with it, and `partition_inos` has one such number for each partition.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Final

@@ -11,8 +11,6 @@ Each referral has a *ticket*, a serial number. A partition refuses to accept a t
 ESTALE, so that a delayed command cannot bring back a name whose referral is gone.
 """
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.fs.client.meta.client import MetadataClient

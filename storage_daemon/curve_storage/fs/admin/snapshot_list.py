@@ -1,7 +1,5 @@
 """List the snapshots of a file system."""
 
-from __future__ import annotations
-
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.snapshots import (

@@ -1,7 +1,5 @@
 """Report what occupies a file system's object store."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from typing import Final

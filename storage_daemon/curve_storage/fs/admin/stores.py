@@ -8,8 +8,6 @@ have been unchanged for that many seconds. Each store has a *marker* object that
 The table does not contain the location of store 0, so `table.locations("")` lists only those of the added stores.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

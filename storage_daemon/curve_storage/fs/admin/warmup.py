@@ -6,8 +6,6 @@ raise CurveError.
 Each request to the mount is a read of a virtual extended attribute of the file (see `fs.protocol.warmup`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import deque
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,8 +22,6 @@ from curve_storage.fs.client.cache.cached_file import estimate_disk_usage
 from curve_storage.fs.protocol.warmup import MAX_CONCURRENT_REQUESTS, RANGE_BYTES, Action, CacheStatus, encode_request
 from curve_storage.units import format_size
 
-T = TypeVar("T")
-R = TypeVar("R")
 _MAX_QUEUED_REQUESTS: Final = 16 * MAX_CONCURRENT_REQUESTS
 _NO_SPACE_REMEDY: Final = (
     "Warm up fewer files, raise `file_cache.size` in the volume host's configuration, or free space on the node's disk"
@@ -178,7 +174,7 @@ def _accessing(path: str) -> Iterator[None]:
         raise CurveError(what, where=where, todo="Look for the cause in the volume host's log on this node") from error
 
 
-def _map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+def _map_concurrently[T, R](function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
     """Yield the results in order. Unlike `Executor.map`, this does not queue all items in memory first."""
     pool = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS)
     pending = deque[Future[R]]()

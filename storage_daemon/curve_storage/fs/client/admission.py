@@ -12,8 +12,6 @@ write, and the metaserver grants 10 MiB. That admits this write and 6 MiB of fur
 command needs that quota, the metaserver *recalls* the reservation, and the mount commits its writes to release it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -12,8 +12,6 @@ serves only to address its partition.
 All reports to a partition use the command `RenewSession`, in which a field that is left out reports nothing.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 from functools import partial

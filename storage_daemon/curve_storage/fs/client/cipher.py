@@ -8,8 +8,6 @@ A *staged* write is one that waits on the node's disk for its upload. A *saved* 
 process leaves for its successor. A cached *piece* is a part of a file in the node's disk cache.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

@@ -13,8 +13,6 @@ The newest known inode says whether the mount has the delegation. That inode wou
 relies on it only for LEASE_VALID_SECONDS after a command has confirmed it. Times are monotonic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

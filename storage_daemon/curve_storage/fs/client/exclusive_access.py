@@ -3,8 +3,6 @@
 The functions raise OSError or CurveError. They are idempotent, so the next data process can repeat them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

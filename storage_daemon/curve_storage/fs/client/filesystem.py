@@ -15,8 +15,6 @@ application should see, and CurveError for all others.
 unanswered requests, so this one must leave the staging files and the recorded errors as they are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -8,8 +8,6 @@ A new data process gets these properties from the handle alone. They also stay f
     Bit 62        It bypasses the kernel's page cache.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -23,8 +23,6 @@ The records are:
 - `_INHERITED_APPEND` sets an inode's entry in `inherited_appends`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

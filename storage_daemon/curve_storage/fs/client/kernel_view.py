@@ -10,8 +10,6 @@ kernel has not written itself is another mount's change. For example:
     The pages are dropped.                  6               6
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from collections.abc import Awaitable, Callable

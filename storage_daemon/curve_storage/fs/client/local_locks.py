@@ -14,8 +14,6 @@ file, and refuses its writes until the file has been closed. `calls.fatal_error`
 longer use the metaservers, and ends all waits and retries here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ The mount lists all its *waiters* in a partition in one long poll, however many 
 sends a new poll, which ends the previous one. `fs.metaserver.lock_queues` is the server side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -13,14 +13,12 @@ A *handle* identifies an open file description. The *owner* of a lock is the ker
 A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
@@ -30,14 +28,13 @@ from curve_storage.fs.protocol import database_locks
 from curve_storage.fs.protocol.model import INO_BITS, FileLock, Inode
 from curve_storage.fs.protocol.requests.locks import DATABASE_IN_USE, WAITER_FIRST, WAITER_TTL, CloseLocks, SetLock
 
-T = TypeVar("T")
 _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
 """Seconds between the attempts of a non-blocking flock(2)."""
 _WAITER_DELAYS: Final = [0.002, 0.005, 0.02, 0.075, 0.25, 0.5, WAITER_TTL]
 """Seconds between the attempts of a non-blocking request while it is a waiter's turn. They outlast a dead waiter."""
 
 
-async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
+async def run_uninterrupted[T](work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
     """Run a coroutine to completion, and return its result and whether the caller was cancelled meanwhile.
 
     The cancellation is not passed on. Otherwise an application that gets frequent timer signals would interrupt and

@@ -29,8 +29,6 @@ another mount changes the file, their flush fails. Staged appends assume the fil
 `Inode.version` grows by one with each change of the content.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

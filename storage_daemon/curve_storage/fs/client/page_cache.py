@@ -18,8 +18,6 @@ as content. The pages must therefore be dropped before the kernel learns of a la
 A *handle* is the number by which the kernel refers to an open file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
@@ -171,7 +169,7 @@ class PageCache:
         try:
             # The holder of a lease or a delegation may be the very mount that is waiting for this one.
             return await file.content.refresh(no_recall=True)
-        except (OSError, CurveError):
+        except OSError, CurveError:
             return None
 
     async def _update_after(self, file: OpenFile, fetch: asyncio.Task[Inode | None]) -> None:

@@ -9,13 +9,11 @@ The *store table* is the versioned list of a file system's stores. The *cold sto
 files that have not changed for a long time. The other open stores are *writable*, and receive new data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
@@ -30,7 +28,6 @@ from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.untrusted import shell_word
 
-T = TypeVar("T")
 _FULL_SECONDS: Final = 5.0
 """Seconds for which other stores are preferred to one that was full."""
 _UNAVAILABLE_SECONDS: Final = 30.0
@@ -233,7 +230,7 @@ class StoreSet:
         if (entry := self.table.entries[current]).phase is not StorePhase.OPEN:
             await self.delete(entry.target, names)
 
-    async def upload(self, attempt: Callable[[int], Awaitable[T]], *, cold: bool = False) -> T:
+    async def upload[T](self, attempt: Callable[[int], Awaitable[T]], *, cold: bool = False) -> T:
         """Choose a store for new objects, and return the result of `attempt`, which gets its ID and calls `put`.
 
         Stores are used in rotation. If one is full or unavailable, `attempt` is retried on the next. With `cold`, only

@@ -3,8 +3,6 @@
 Otherwise a tenant could exceed its quota by unlinking files that it continues to use.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.meta.client import MetadataClient

@@ -13,8 +13,6 @@ of at most INLINE_LIMIT bytes are stored that way, and there are two kinds:
 - Any other one stays inline until the file is compacted. The reply has a number of bytes for these.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -21,8 +21,6 @@ A rename or link fails while record 2 or 3 exists, and clears nothing. Emptying 
 calls its `clear_reported` directly, before `raise_for_write`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

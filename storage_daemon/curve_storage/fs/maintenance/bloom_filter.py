@@ -3,8 +3,6 @@
 `orphans` uses it to remember which objects are referenced. A false positive there only spares an orphan for one run.
 """
 
-from __future__ import annotations
-
 
 class BloomFilter:
     """A set of names with a fixed size in memory, whose membership test can give false positives.

@@ -17,8 +17,6 @@ this process's identity at the metaservers. Its ID is part of the name of each n
 that never became part of a file (an *orphan*) can be recognized; see `Compactor.report_progress`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

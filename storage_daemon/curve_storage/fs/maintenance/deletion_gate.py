@@ -8,8 +8,6 @@ The gate sits in the session's clients, and so comes after a task has read what 
 before the survivor serves any request, so a decision that rests on the survivor's data always finds the gate closed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@ The trash does not record which removals belong together. A *deletion* is theref
 without a long pause between them. The user can instead give its first and last entry by their IDs.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import AsyncIterator

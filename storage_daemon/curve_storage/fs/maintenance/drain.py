@@ -18,8 +18,6 @@ a maintenance process, and it *acknowledges* a version of the table by reporting
 has a *marker* object, which identifies the file system that owns it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress

@@ -8,8 +8,6 @@ slices are normally *due* only after a retention period. The command that report
 that are due, and their slices then become the garbage of a later batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final

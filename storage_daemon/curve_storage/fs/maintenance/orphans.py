@@ -21,8 +21,6 @@ Damaged metadata would make needed objects look like orphans. The scan therefore
 *problems*, and deletes nothing if it finds any.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from contextlib import aclosing, suppress

@@ -14,8 +14,6 @@ the highest sequence numbers of the removed ones, so that later writes stay on t
     7       8-20     removed, and replaced by a new slice 7 with the range 0-20
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -19,8 +19,6 @@ written. While a chunk is being written, a window is therefore rewritten only if
 removes are worth the cost.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Sequence
 from itertools import groupby

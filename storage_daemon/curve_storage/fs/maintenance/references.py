@@ -9,8 +9,6 @@ Three kinds of key have such a slice:
 The partition also counts its stored bytes, under the SPACE key. The slices must add up to that counter.
 """
 
-from __future__ import annotations
-
 import secrets
 import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -57,7 +55,7 @@ async def open_view(metadata: MetadataClient, partition: int) -> AsyncIterator[V
     view = View(metadata, partition, secrets.randbits(63))
     try:
         yield view
-    except (CurveError, GeneratorExit):
+    except CurveError, GeneratorExit:
         # The metaserver allows only a few views, and would keep this one for a minute.
         with suppress(CurveError):
             await view.close()
@@ -67,7 +65,7 @@ async def open_view(metadata: MetadataClient, partition: int) -> AsyncIterator[V
 
 async def read_references(
     metadata: MetadataClient, partition: int, on_problem: Callable[[str], None]
-) -> AsyncGenerator[Reference, None]:
+) -> AsyncGenerator[Reference]:
     """Yield the slices with data of the partition with this number, as of one instant.
 
     `on_problem` gets a description of each unreadable key, and of a sum that differs from the counter.
@@ -85,7 +83,7 @@ async def read_references(
                     elif (reference := _decode(key, value)) and not reference.file_slice.is_hole:
                         found_bytes += reference.file_slice.length
                         yield reference
-                except (struct.error, msgspec.DecodeError):
+                except struct.error, msgspec.DecodeError:
                     on_problem(f"the key {key.hex()} of partition {partition} is unreadable")
     if found_bytes != recorded_bytes:
         on_problem(f"partition {partition} records {recorded_bytes} bytes in slices, but has {found_bytes}")

@@ -10,8 +10,6 @@ A partition measures timeouts, such as those of leases, on its own *clock*. That
 applied, and by a limited step each time, so it stands still in a partition that gets no commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -11,8 +11,6 @@ A `Chunk` here is 64 MiB of a file. `chunk.shared` has the numbers of its slices
 `partition_ino` is any inode number of the partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -9,8 +9,6 @@ the ID of an entry encodes its partition as an inode number does.
 All functions raise CurveError if the cluster is unavailable.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 from pathlib import PurePosixPath

@@ -4,8 +4,6 @@ Every removed name is one *entry*, and an *item* is an entry together with its p
 single entry that stands for all its contents. `deletions` chooses the items and their order.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

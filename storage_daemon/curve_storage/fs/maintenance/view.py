@@ -4,8 +4,6 @@ Queries are routed by inode number. Its high bits are the partition, so `partiti
 An `ExportPage` without a position closes the view.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 

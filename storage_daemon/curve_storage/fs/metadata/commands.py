@@ -15,8 +15,6 @@ lease to end and tries again. Leases expire on the partition's clock, which only
   those are known.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection
 from typing import NamedTuple

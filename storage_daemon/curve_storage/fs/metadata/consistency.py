@@ -16,8 +16,6 @@ covers names, inodes and quotas, and `SpaceCheck` covers the space usage and the
 - A *chunk* is a 64 MiB range of a file here, which no slice crosses. A slice's `seq` orders it among those of its file.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left

@@ -8,8 +8,6 @@ A session uploads objects first, and then *commits* them with a command that add
 committed, and no longer can be, is an *orphan*. The maintenance worker deletes those.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final, assert_never
 

@@ -8,8 +8,6 @@ Each import has an ID, its `attempt`. The first page stores that under the IMPOR
 are never mixed.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from typing import Final
@@ -63,7 +61,7 @@ def import_page(partition: Partition, request: ImportPage) -> int:
         # Decode every value before any is stored. A KeyError means a kind of key that must not be imported.
         for key, value in request.pairs:
             IMPORTED_KINDS[key[:1]](value)
-    except (KeyError, msgspec.DecodeError):
+    except KeyError, msgspec.DecodeError:
         return errno.EINVAL
     # If the partition is complete, this command is a delayed duplicate and is ignored.
     if not partition.exists:

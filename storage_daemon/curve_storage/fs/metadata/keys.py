@@ -8,8 +8,6 @@ Each kind below is described as "fields: value". `ino` is an inode number, `pare
 of a quota directory, or 0 for the files outside all of them. Times are on the partition's clock.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -27,8 +27,6 @@ or as a *reservation* for writes without one. A request that needs promised spac
 client has had the promise *recalled*.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Mapping

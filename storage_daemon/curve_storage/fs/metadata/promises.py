@@ -12,8 +12,6 @@ Then 20 + 10 are promised, and 30 are left.
 `quota_dir` is the inode number of a quota directory. In sums and lists, WHOLE_FILESYSTEM selects all of them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata.state import InodeLease, PartitionState, Reservation

@@ -9,8 +9,6 @@ A *slice* is the record of one written range of a file, within a *chunk* of 64 M
 directory whose inode is in another partition, where the client repeats its request.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import assert_never
 

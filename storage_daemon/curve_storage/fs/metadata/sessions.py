@@ -23,8 +23,6 @@ A mount that has been out of contact for longer than its `limit` is *overdue*. I
 journals, so that no write takes effect more than that time after the mount lost contact.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

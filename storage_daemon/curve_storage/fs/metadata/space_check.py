@@ -8,8 +8,6 @@ A snapshot stores its inodes and slices in *pages*. A slice that changes while t
 under a key of its own. *Garbage* is a removed slice whose objects have yet to be deleted.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

@@ -6,8 +6,6 @@ advance it, each by a few seconds at most, so neither an outage nor a wrong wall
 A mount is identified by its *session* ID, and a quota directory by its inode number.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.fs.protocol.model import QuotaUsage

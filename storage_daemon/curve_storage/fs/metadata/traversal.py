@@ -1,7 +1,5 @@
 """Read through a whole partition, for checks, dumps and restores. Corrupt records are skipped where possible."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -54,7 +52,7 @@ def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[Foun
     for key, value in iter_pairs(partition, kind):
         try:
             found = _decode_slice(kind, key, value)
-        except (struct.error, msgspec.DecodeError):
+        except struct.error, msgspec.DecodeError:
             continue
         if found is not None and found.file_slice.objects is not None:
             yield found
@@ -125,5 +123,5 @@ def read_inode(partition: Partition, ino: int) -> Inode | None:
     """Return an inode, or None if it is missing or corrupt. Unlike `Partition.find`, this does not cache it."""
     try:
         return decode_inode(partition.get(keys.key(keys.INODE, ino)) or b"")
-    except (struct.error, msgspec.DecodeError):
+    except struct.error, msgspec.DecodeError:
         return None

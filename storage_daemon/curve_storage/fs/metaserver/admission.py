@@ -10,8 +10,6 @@ all members of the copyset, and distinguishes two cases:
 Each command declares in its `WhenFull` trait how it is to be treated.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Mapping

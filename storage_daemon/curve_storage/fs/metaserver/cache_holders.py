@@ -25,8 +25,6 @@ Nothing is replicated. For its first HOLD_SECONDS, a new leader assumes that the
 replies of its predecessor, because a mount counts their lifetime from before it sent the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection

@@ -7,8 +7,6 @@ A mount *holds* an inode while its kernel may have it cached. The record may con
 needless invalidation, but never too little. Times are monotonic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import cached_property
 from typing import Final

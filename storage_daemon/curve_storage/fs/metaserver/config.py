@@ -1,7 +1,5 @@
 """Configuration of a metaserver."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from curve_storage.model.pool_names import DEFAULT_META_POOL, POOL_NAME_PATTERN

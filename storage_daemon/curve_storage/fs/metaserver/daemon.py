@@ -1,7 +1,5 @@
 """Assemble a metaserver from the shared replica server components and the metadata state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from curve_storage.clock import Clock

@@ -1,7 +1,5 @@
 """Buffer changes in memory while the database's disk is full. Their commands are already in the Raft log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_storage.fs.metadata.keys import KeyRange

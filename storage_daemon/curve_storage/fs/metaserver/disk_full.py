@@ -1,7 +1,5 @@
 """Pause replicas whose disk is completely full, move leadership away, and resume when there is space."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ The client chooses the ID of a view. Views exist only in this process, so after 
 ESTALE and must start again. `ExportPage` reads a whole partition, and `ReadView` reads chosen key ranges.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

@@ -4,8 +4,6 @@ The restored MDS knows nothing of what has happened since the backup, so it lear
 exist, which mounts use them or have ended, and their current list of object stores and encryption key record.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

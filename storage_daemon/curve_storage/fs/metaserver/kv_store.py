@@ -8,8 +8,6 @@ A *tombstone* is the marker that RocksDB keeps for a deleted key until it compac
 over each one, so several choices below serve to keep them away from long runs of tombstones.
 """
 
-from __future__ import annotations
-
 import errno
 import shutil
 from collections.abc import Iterator, Mapping, Sequence

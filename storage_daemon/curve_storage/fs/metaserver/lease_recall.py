@@ -3,8 +3,6 @@
 Recalls are kept only in the leader's memory. That suffices, because a waiting client repeats its recall.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

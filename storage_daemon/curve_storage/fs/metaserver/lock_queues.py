@@ -16,8 +16,6 @@ leader rebuilds them from the polls, which say how long each waiter has waited. 
 polled for WAITER_TTL are dropped, and regain their places in the same way if it returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 from collections import defaultdict

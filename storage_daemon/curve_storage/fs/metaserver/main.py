@@ -1,7 +1,5 @@
 """The entry point of `curve-metaserver --config FILE`. See `replica_server.entrypoint` for the exit codes."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from curve_storage.fs.metaserver.config import MetaServerConfig

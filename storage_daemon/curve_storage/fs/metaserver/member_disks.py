@@ -15,8 +15,6 @@ A boot disk is *full* if its free space is below a reserve, or if more metadata 
 evicting pods. Its *pressure* is 0 until it is nearly full, and rises to 100 as the rest is used.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.consensus.api import ConsensusHost

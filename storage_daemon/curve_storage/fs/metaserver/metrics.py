@@ -1,7 +1,5 @@
 """A metaserver's Prometheus metrics."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -10,8 +10,6 @@ directory has a limit on the bytes that it takes on the metaserver (`directory_l
 The leader of a copyset applies these rules before it proposes a command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

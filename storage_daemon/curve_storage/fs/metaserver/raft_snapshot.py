@@ -12,8 +12,6 @@ queued, because "x" will be read with its new value. Each batch has the next pag
 transfer is complete when the last page has been read and the queue is empty, with no command applied in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -260,5 +258,5 @@ class ReplicaSink:
             os.rename(self._path, unused)
             asyncio.get_running_loop().run_in_executor(self._io, partial(shutil.rmtree, unused, ignore_errors=True))
         # Even a rename can fail on a full disk, and no thread starts during a shutdown.
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             shutil.rmtree(self._path, ignore_errors=True)

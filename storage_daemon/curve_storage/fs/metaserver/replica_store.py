@@ -13,8 +13,6 @@ For example, a node's disk of 100 GiB must keep 17 GiB free, and has an allowanc
     15.4 GiB  6 GiB      5 GiB   none, so the disk lacks headroom
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

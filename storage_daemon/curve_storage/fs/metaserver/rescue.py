@@ -1,7 +1,5 @@
 """Build the Raft commands with which the survivor of a rescue ends the sessions of its partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from curve_storage.fs.metaserver.inventory import iter_partitions

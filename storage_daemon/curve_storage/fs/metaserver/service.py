@@ -7,8 +7,6 @@ Two unrelated leases appear here. A *write lease* lets a mount change inodes loc
 leader is certain that no other leader exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import Counter

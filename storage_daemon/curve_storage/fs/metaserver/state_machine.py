@@ -12,8 +12,6 @@ call `write_deferred` first.
 `head` is always the `RequestHeader`, which names the file system, the partition and the sender's session.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable
@@ -23,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from struct import Struct
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from rocksdict import Cache
@@ -58,9 +56,6 @@ MAX_APPLY_ENTRIES: Final = 4
 """The most commands to apply in one batch. Even a command of a few bytes can remove hundreds of files."""
 _PACE: Final = CheckpointPolicy(after_bytes=8 * MiB, after_seconds=60.0)
 """When to checkpoint. Commands are small, so a restart replays at most about 60,000 of them."""
-
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +223,7 @@ class MetadataStateMachine:
     def _read_locks(self, head: RequestHeader, ino: int) -> list[FileLock]:
         return self.inspect(head, lambda partition: locks.locks_in_force(partition, ino))
 
-    def inspect(self, head: RequestHeader, read: Callable[[Partition], _T]) -> _T:
+    def inspect[T](self, head: RequestHeader, read: Callable[[Partition], T]) -> T:
         """Call `read` on the applied state of a partition, and return its result. The partition need not exist."""
         try:
             return read(Partition(self._deferred or self.kv_store, head.filesystem, head.partition))

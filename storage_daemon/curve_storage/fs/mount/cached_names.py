@@ -10,8 +10,6 @@ then avoids further waits by not caching such names for a while.
 All times are monotonic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Final

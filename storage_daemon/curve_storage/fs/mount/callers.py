@@ -5,8 +5,6 @@ checks permissions itself, so few others need one. For those, the credentials ar
 while the process waits for the reply.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

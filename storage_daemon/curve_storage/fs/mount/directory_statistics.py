@@ -1,7 +1,5 @@
 """Count a mount's requests by quota directory, because all PVCs of a file system share one mount on each node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -17,8 +17,6 @@ A mount whose kernel may have cached an inode delays other mounts' changes until
 query tells the metaserver that the kernel will not cache this reply, so that nobody waits on its account.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -17,8 +17,6 @@ A reply also names the files whose delegations have been recalled.
 A partition is addressed by one of its inode numbers, `partition_ino`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final
@@ -112,7 +110,7 @@ class InvalidationPoller:
             raise StopRepeating
         try:
             await self._acknowledge_and_receive(partition_ino, state, late_inos, open_inos)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             # A failed invalidation must not be acknowledged. Term 0 is no leader's, so the next poll acknowledges
             # nothing, and the leader sends all unacknowledged ones again.
             state.term = 0

@@ -21,8 +21,6 @@ replies, such as that to LOOKUP, kept renewing the attributes, an old ACL could 
 an ACL, only the reply to GETATTR is therefore cached.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Final

@@ -1,7 +1,5 @@
 """Decode the kernel's requests for file locks, from both fcntl(2) and flock(2), and pass them to `LockManager`."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

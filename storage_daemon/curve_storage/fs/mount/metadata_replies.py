@@ -7,8 +7,6 @@ counts requests by quota directory. `with_mapped_data` counts the holes of a fil
 them.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.mount import replies
 from curve_storage.fs.mount.directory_statistics import DirectoryStatistics

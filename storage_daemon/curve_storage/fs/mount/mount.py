@@ -11,8 +11,6 @@ The calls come in this order: `open`, `take_over`, `attach_session`, then `finis
 before a handover, and finally `close`. The *grant* has the mount's access token and encryption key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

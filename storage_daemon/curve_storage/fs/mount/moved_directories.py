@@ -20,8 +20,6 @@ The lookup of /b/d fails, because an application makes it as part of `rename("/b
 `thread` is the ID of the application thread that has made a request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

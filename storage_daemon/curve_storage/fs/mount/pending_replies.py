@@ -16,8 +16,6 @@ For example, a thread is found runnable after its reply, with 7.000 s of CPU tim
 still has 7.000 s, so it has not run, and the reply is pending. At 7.002 s, it has run for long enough.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ The mount takes this duty over from the kernel (FUSE_HANDLE_KILLPRIV_V2), becaus
 file's capabilities before every write.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.client.filesystem import Filesystem

@@ -8,8 +8,6 @@ and covers the files below a directory. An inode does not record its paths, so t
 tree. That happens only if the quota directory has a file that may be mapped for writing, or that has lost writes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Final

@@ -9,8 +9,6 @@ this order, the listing would be:
     Position  1   2    98   99   100
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.client.filesystem import Filesystem

@@ -13,8 +13,6 @@ The kernel's own cache for listings is not used, because it notices a change onl
 programs such as rsync restore.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable

@@ -5,8 +5,6 @@ and learns that a pod is waiting for a node that may have failed. See `fs.protoc
 `fs.protocol.requests.exclusive_access`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

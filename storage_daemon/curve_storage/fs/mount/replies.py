@@ -1,7 +1,5 @@
 """Encode inodes, directory entries and usage as the structures of the FUSE protocol."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -4,8 +4,6 @@ Names that start with WARMUP_PREFIX are not stored. Reading one is how `curve` t
 Neither is EXCLUSIVE_XATTR, through which the CSI driver acquires exclusive access to a directory.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

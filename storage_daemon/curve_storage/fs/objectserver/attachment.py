@@ -3,8 +3,6 @@
 The *holder* is whoever the volume is attached to, normally one of the object servers that share it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Configuration of an object server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import Field, field_validator, model_validator

@@ -7,8 +7,6 @@ Each part registers its cleanup in `_closing`, which runs in reverse order. The 
 requests in progress end before a directory's lock is released.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

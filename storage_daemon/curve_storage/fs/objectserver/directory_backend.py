@@ -1,7 +1,5 @@
 """The object server backend that stores each file system's objects in the directory `<data>/<file system ID>`."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import AsyncIterator

@@ -17,8 +17,6 @@ Service, which leads to any server. Three fields of their requests matter here:
 - `relay` asks a standby to forward the request, because the client cannot reach the holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable

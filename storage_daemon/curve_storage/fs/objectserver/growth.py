@@ -13,8 +13,6 @@ For example, a volume has 100 GiB and may have 500. Its pool has room for 20 GiB
 offline disk is back. The reachable size is 120 GiB. The reported limit is 200 GiB, or 120 if the store is almost full.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.block.client.volume import BlockVolume

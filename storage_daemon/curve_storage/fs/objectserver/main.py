@@ -3,8 +3,6 @@
 The exit status is 0 after a signal, 78 for an invalid configuration, and 1 for any other failure to start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

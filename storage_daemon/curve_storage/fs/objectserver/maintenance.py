@@ -4,8 +4,6 @@ A volume's *holder* is the node or component to which it is attached, and which 
 another holder raises its *epoch*, which fences the previous one.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -8,8 +8,6 @@ each of which names the server that the sender takes for the holder:
 - SUPERSEDED tells the former holder that the sender has taken over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

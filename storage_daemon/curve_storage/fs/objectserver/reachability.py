@@ -6,12 +6,10 @@ The holder and a standby run the same test. The volume moves only if the holder 
 fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.split import split_range
@@ -24,7 +22,6 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
 
-T = TypeVar("T")
 STALL_SECONDS: Final = 2.0
 TEST_TIMEOUT: Final = 3.0
 """Seconds that `can_reach` may take. It lets the client library route around a single unreachable chunkserver."""
@@ -85,7 +82,7 @@ class WatchedVolume:
         }
         return sorted(offsets)[:_MAX_OFFSETS]
 
-    async def _watch(self, offset: int, length: int, operation: Awaitable[T]) -> T:
+    async def _watch[T](self, offset: int, length: int, operation: Awaitable[T]) -> T:
         self._pending[key := object()] = self._clock.monotonic(), offset, length
         try:
             return await operation
@@ -105,7 +102,7 @@ async def can_reach(cluster: Cluster, volume_id: int, offsets: list[int]) -> boo
             # A corruption error also proves that the chunkservers are reachable.
             with suppress(Corruption):
                 await gather_all([volume.read(offset, BLOCK_SIZE) for offset in offsets])
-    except (TimeoutError, CurveError):
+    except TimeoutError, CurveError:
         return False
     finally:
         if volume is not None:

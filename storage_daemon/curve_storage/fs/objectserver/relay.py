@@ -1,7 +1,5 @@
 """Forward requests from a standby to the active object server, for clients that cannot reach it themselves."""
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

@@ -11,8 +11,6 @@ administrator stores a further marker for it, whose name ends with RELEASED_SUFF
 although its token has not expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
@@ -202,7 +200,7 @@ class ObjectService:
         request.reserve_reply(object_request.length)
         try:
             return await store.get(object_request.name, object_request.offset, object_request.length)
-        except (NotFound, Unavailable):
+        except NotFound, Unavailable:
             await _check_marker(store)
             raise
 

@@ -14,8 +14,6 @@ the previous holder, the server to which the volume was attached. On each server
 A *term* is one period in the state SERVING. `failover` decides when a server takes over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The checksums of file data: one CRC32C for each piece of PIECE_SIZE bytes."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -16,8 +16,6 @@ In every mode, SQLite also locks 512 bytes at an offset of 1 GiB in the database
 WAL mode with `locking_mode=EXCLUSIVE`, there is no lock file, and these *SQLite locks* alone protect the journal.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.protocol.model import FileLock, Inode

@@ -8,8 +8,6 @@ The format follows the CurveFS design document on metadata persistence:
 Integers are little-endian. The design document does not specify the checksum; it is BLAKE2b with an 8-byte digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from struct import Struct

@@ -16,8 +16,6 @@ the changes later from its *journal*. The *partition's clock* counts millisecond
 *tenant* is usually a namespace.
 """
 
-from __future__ import annotations
-
 import stat
 from typing import Annotated, Final
 

@@ -5,8 +5,6 @@ counts the `TreeInode` items from 0 for the top directory, so they do not depend
 The items are stored on the metaservers in numbered batches, called *pages*.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Final
 

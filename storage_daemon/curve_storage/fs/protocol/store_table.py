@@ -10,8 +10,6 @@ A *slice* is the record of one written range of a file. A *session* is a mount o
 store is an optional, cheaper one for files that have not changed for a long time.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

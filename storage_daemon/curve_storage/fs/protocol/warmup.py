@@ -8,8 +8,6 @@ the call on a read-only mount, and does not lock the inode meanwhile. A request 
 state behind, so a new data process can repeat it, and the work ends when the program does.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

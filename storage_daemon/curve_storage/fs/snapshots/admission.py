@@ -5,8 +5,6 @@ called *held*. Three limits apply: one for the directory, one for the deleted di
 that is left in the object store.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -15,8 +15,6 @@ The ban on leases and the freeze expire by themselves, so that a crash here cann
 therefore checked afterwards, and the snapshot starts again if one was opened too late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Find, list, pin, read and delete snapshots. All functions raise CurveError if the metaservers are unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable

@@ -4,8 +4,6 @@ These are snapshots of shared file systems. An *unnamed* one is incomplete, temp
 inode number, so `partition << INO_BITS` addresses a partition.
 """
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.aio.repeat import note_progress

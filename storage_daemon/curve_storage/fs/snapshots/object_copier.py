@@ -7,8 +7,6 @@ An item's `index` numbers its file within the snapshot, from 0 for the top direc
 A `session` has the clients with which a tool or service, rather than a mount, uses one file system.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

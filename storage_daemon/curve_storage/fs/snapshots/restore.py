@@ -13,8 +13,6 @@ page, and `FinishRestore` links it into the root. If this process dies in betwee
 maintenance session has ended. A snapshot is *pinned* while it is read, which keeps its data even if it is deleted.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator

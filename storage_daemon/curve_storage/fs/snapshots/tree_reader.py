@@ -7,8 +7,6 @@ yielded, so that a restore can assign new inode numbers. An inode is yielded bef
 The data of an *inline* slice is in the metadata itself. The snapshot stores only a reference to it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, NamedTuple

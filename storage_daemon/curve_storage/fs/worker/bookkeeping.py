@@ -4,8 +4,6 @@
 only to address a partition: its high bits are the partition's number, and ROOT_INO stands for partition 0.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final, NamedTuple
 

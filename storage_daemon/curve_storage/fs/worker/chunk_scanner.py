@@ -12,8 +12,6 @@ A quota directory is *urgent* if so much of its overwritten and deleted data awa
 wait. It gets a scan of its own, which does not pause. The *routine* scan covers all other directories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import Final, NamedTuple
@@ -126,7 +124,7 @@ class ChunkScanner:
                 try:
                     if await self._visit(changed):
                         finished.append(changed)
-                except (CurveError, OSError):
+                except CurveError, OSError:
                     failed.add((changed.ino, changed.chunk))
                     raise
             # The metaserver keeps a chunk in the list if it has been written again since this page was read.

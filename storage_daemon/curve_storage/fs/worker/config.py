@@ -1,7 +1,5 @@
 """Configuration of the maintenance worker."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from curve_storage.fs.maintenance.policy import DEFAULT_THRESHOLD

@@ -4,8 +4,6 @@ Here, a *maintainer* is the task that runs `maintain` for one of them. The worke
 after the MDS has encrypted a file system's data key with a new master key, it copies that record to the metaservers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`curve-fs-worker --config FILE`: the entry point of the maintenance worker."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

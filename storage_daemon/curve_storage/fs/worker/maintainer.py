@@ -8,8 +8,6 @@ that serves only to address a partition: its high bits are the partition's numbe
 A quota directory is *urgent* if its writes will soon have to wait until its overwritten and deleted data is freed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

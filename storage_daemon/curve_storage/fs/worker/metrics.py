@@ -14,8 +14,6 @@ cost of the directory's snapshots, and "allocated" is all other data and metadat
 A store's *phase* is open, draining (its objects are being copied to another store), moved (all are copied) or removed.
 """
 
-from __future__ import annotations
-
 import os
 
 from curve_storage.aio.pacing import cooperatively

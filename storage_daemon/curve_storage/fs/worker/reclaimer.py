@@ -9,8 +9,6 @@
 A quota directory is *urgent* if its writes will soon have to wait until its overwritten and deleted data is freed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

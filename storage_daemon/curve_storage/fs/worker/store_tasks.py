@@ -12,8 +12,6 @@ Each partition has its own `StoreTasks` for tiering. Only that of the first part
 `session` has the worker's clients for the metadata and the stores. `partition_ino` is any inode number in a partition.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

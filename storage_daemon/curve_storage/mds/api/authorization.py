@@ -8,8 +8,6 @@ The handlers restrict access further. A node can use only what was attached or p
 `Mounts.open`), and a server can use only the volumes of object servers (`check_server`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The gRPC service that tells clients where the snapshotclone service runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, read_candidates

@@ -12,8 +12,6 @@ the *restore procedure* (see `mds.restore`), which adds what the chunkservers kn
 leaves *findings* for an administrator to review, such as a file system that the backup lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field

@@ -5,10 +5,8 @@ exist for that period. After a change of leader or a restore, etcd may hold outd
 until the chunkservers have confirmed that it is current.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc.aio
 
@@ -17,7 +15,6 @@ from curve_storage.errors import Unavailable
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.rpc import caller_identity
 
-T = TypeVar("T")
 Context = grpc.aio.ServicerContext
 REPLY_MARGIN = 0.3
 """Seconds of the caller's deadline that are reserved for sending the reply."""
@@ -86,6 +83,6 @@ class Service:
             )
         return term
 
-    async def _run(self, context: Context[Any, Any], work: Callable[[LeaderTerm], Coroutine[Any, Any, T]]) -> T:
+    async def _run[T](self, context: Context[Any, Any], work: Callable[[LeaderTerm], Coroutine[Any, Any, T]]) -> T:
         term = await self._confirmed_term(context)
         return await term.run(work(term))

@@ -18,8 +18,6 @@ and has nothing to do with the Kubernetes operator. A volume is *broken* if its 
 is mounted again. The CSI controller reads those reports.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -9,8 +9,6 @@ is what it counts against its pool (see `view.ledger`). A disk's *scatter width*
 it shares a copyset. A pool is *open* if new data may be placed in it.
 """
 
-from __future__ import annotations
-
 from collections import Counter as Tally
 from collections.abc import Iterable, Sequence
 from itertools import chain, islice

@@ -6,8 +6,6 @@ that its metadata is not outdated. A file system is *published* to the nodes tha
 is that key in wrapped form, of which the file system keeps a copy outside etcd.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from curve_storage.errors import Corruption, FailedPrecondition, PermissionDenied

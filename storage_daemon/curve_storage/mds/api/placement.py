@@ -4,8 +4,6 @@ A replica set combines the copysets (Raft groups) of a pool that have the same m
 reply small, each volume and file system is a bitmap in which bit N means that it has data in replica set N.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_storage.aio.pacing import cooperatively

@@ -1,7 +1,5 @@
 """Describe what declaring disks lost would do to the copysets, the volumes and the file systems."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Set
 from typing import cast

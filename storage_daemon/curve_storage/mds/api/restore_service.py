@@ -13,8 +13,6 @@ bitmap of the segments in which the backup has data.
 that the volume was deleted.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, read_candidates

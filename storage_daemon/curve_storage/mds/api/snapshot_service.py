@@ -13,8 +13,6 @@ Before a snapshot, the node that writes to the volume is asked to *flush* its ca
 volume hosts collect these requests with the long poll `PollFlushes`, and answer with `FinishFlush`.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

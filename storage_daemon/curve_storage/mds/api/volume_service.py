@@ -16,8 +16,6 @@ A `LeaderTerm` has the services of the current leader, and its `run` completes a
 a volume: if etcd is empty, it also makes them wait for a restore, instead of telling them that the volume is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial

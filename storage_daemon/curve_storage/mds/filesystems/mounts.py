@@ -10,8 +10,6 @@ An encrypted file system has a *data key*, which is stored encrypted with a *mas
 file system that a restore has found on the metaservers is to give it a name and an object store.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Choose the copysets for the metadata partitions of a file system."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 Nothing is stored in etcd, because a mount repeats its report for as long as a program or the kubelet keeps trying.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.errors import NotFound, PermissionDenied

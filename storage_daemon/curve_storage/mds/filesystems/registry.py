@@ -16,8 +16,6 @@ A restore of the metadata gives a file system that was created after the backup 
 administrator. It gets its record when `adopt` supplies its name and store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

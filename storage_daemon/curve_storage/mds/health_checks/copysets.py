@@ -4,8 +4,6 @@ The *survey* groups the unhealthy copysets by their problem. A reason's first ar
 `remedy` returns the advice. A `critical` reason makes the cluster unavailable instead of degraded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_storage.diagnosis.catalog import remedy

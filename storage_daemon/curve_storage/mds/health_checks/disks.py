@@ -8,8 +8,6 @@ automatically. It is *exempt* from that if other disks failed at the same time, 
 and draining them all would leave no space for rebuilding.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ the problems that the cluster's health report lists. None of these is critical, 
 only its own volumes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Health checks for the data that was only on lost disks. See `topology.lost_copysets`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

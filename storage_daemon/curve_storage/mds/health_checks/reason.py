@@ -3,8 +3,6 @@
 A `ChunkServerRecord` also describes a metaserver, and an `EntryRecord` here is a volume.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

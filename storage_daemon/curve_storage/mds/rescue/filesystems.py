@@ -5,8 +5,6 @@ without a record gets no further token. The survivor also ends the sessions befo
 inode numbers that it may have lost track of (see `ResumeAfterRescue`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from msgspec.structs import replace

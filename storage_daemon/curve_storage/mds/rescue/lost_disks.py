@@ -7,8 +7,6 @@ A disk is *gone* if all its processes are silent, or it has failed. Its *replace
 registered in its place, as happens when it is erased.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

@@ -15,8 +15,6 @@ A *restore* of the metadata needs the copysets, and replaces the records of volu
 step 4 therefore comes before step 3.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 

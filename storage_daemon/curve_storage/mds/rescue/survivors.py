@@ -5,8 +5,6 @@ is an intact replica on a disk that is not lost. A member is *gone* if it can ne
 retired, or its replica is corrupt or missing. It is *silent* if the MDS does not know the state of its replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Set
 from dataclasses import dataclass
 from enum import Enum

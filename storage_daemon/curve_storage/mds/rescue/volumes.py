@@ -9,8 +9,6 @@ contents, which can differ from what a backup or a standby site has read. `Entry
 comparison with an older snapshot report every block as changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 from msgspec.structs import replace

@@ -19,8 +19,6 @@ the metadata as a whole, which every disk stores: `choose_stamp` raises that to 
 second restore divides again (`serial_in_stamp`), adds the margin, and continues at 2050.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

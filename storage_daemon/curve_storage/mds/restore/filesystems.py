@@ -7,8 +7,6 @@ than the backup, and so corrects it. A *finding* is a record that an administrat
 that was deleted after the backup, or stands in for one that was created after it until that one is adopted.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ has allocated. A chunk that is allocated again elsewhere, as when its loss is ac
 supersedes the old one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

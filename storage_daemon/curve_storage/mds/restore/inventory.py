@@ -11,8 +11,6 @@ can cast doubt on that record, when some parts are already gone. The inventory i
 2. If that has revealed further ones, discard everything else and go back to step 1.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ The `RestoreRecord` is called the *marker* here. It remains after the loading, a
 records up to date (`restore.procedure`) before it serves them. A backup is handled as *pairs* of etcd keys and values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import islice
 

@@ -9,8 +9,6 @@ returns, so the inventory is final, but it may lack data in two ways:
   (see `topology.lost_copysets`). A segment of which it finds no chunk leaves only the finding `data_missing`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

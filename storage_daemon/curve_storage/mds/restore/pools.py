@@ -12,8 +12,6 @@ The leader of copyset (2, 1) now reports it, which has these results:
 - Pool 1 is renamed to "deleted-1". The administrator deletes it after accepting the restore.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -16,8 +16,6 @@ Writers continue meanwhile. They can only use segments that the inventory lists,
 restore. They are fenced only if that is uncertain. A *finding* is a record that an administrator must review.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 

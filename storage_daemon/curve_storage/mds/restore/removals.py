@@ -5,8 +5,6 @@ disk, nor report its data as missing. The disks remember their IDs (see `topolog
 disks' lists would prove nothing, because those can be older than the backup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Set
 
 from msgspec.structs import replace

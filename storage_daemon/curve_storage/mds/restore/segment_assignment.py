@@ -26,8 +26,6 @@ the snapshot cleaner *retires* it, which discards the data that no snapshot incl
 at all. The chunks of a *freed* segment stay until the volume is removed. A clone gets its segments as a rollback does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import groupby, pairwise

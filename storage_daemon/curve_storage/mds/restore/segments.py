@@ -18,8 +18,6 @@ A volume's *entry* is its record. Its `sn` is higher than the numbers of all its
 snapshot with a number below the segment's `born`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from msgspec.structs import replace

@@ -14,8 +14,6 @@ loss, so that the restore reports what it may have held.
 `tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began.
 """
 
-from __future__ import annotations
-
 from curve_storage.mds.restore.pools import count_zones, find_reported
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.tables import Tables

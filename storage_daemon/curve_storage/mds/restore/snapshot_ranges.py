@@ -14,8 +14,6 @@ For example, a volume gets two snapshots, is rolled back with serial number 130,
 Segment 100 is in snapshots 1 and 2, segment 115 in snapshot 2, segment 125 in none, and segment 130 in snapshot 3.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 

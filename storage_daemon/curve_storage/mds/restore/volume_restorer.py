@@ -14,10 +14,7 @@ The caller first calls `read_facts`, which stores nothing, and then `store_all`.
 `tables` then includes whatever the interrupted run has stored.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -46,7 +43,6 @@ from curve_storage.mds.volumes.facts import VolumeFacts, digest_of
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.units import SEGMENT_SIZE
 
-_RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)
 _CONCURRENT_VOLUMES = 8
 
 
@@ -260,7 +256,9 @@ class VolumeRestorer:
         raise Unavailable(f"cannot restore volume {entry.id}: all paths for it are taken", where=lost)
 
 
-def without_lost_key(context: MdsContext, latest: _RecordT, in_backup: _RecordT | None) -> _RecordT:
+def without_lost_key[RecordT: (EntryRecord, FilesystemRecord)](
+    context: MdsContext, latest: RecordT, in_backup: RecordT | None
+) -> RecordT:
     """Return a volume or file system with the backup's copy of its data key, if the latest needs a lost key.
 
     This happens if the data key was wrapped again after the backup, with a master key that has been lost since. The

@@ -9,8 +9,6 @@ change that never reached the homes, and an earlier restore of another backup ma
 exception is a cluster with lost disks, which may have had that change (see `latest_facts`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace

@@ -14,8 +14,6 @@ A copyset's `lost` members have a missing or corrupt replica. `view.failed_attem
 target.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice

@@ -11,8 +11,6 @@ As in `view.model`, a *node* is a chunkserver or metaserver, and a *group* is a 
 leader and no change in progress. A node is *warmed up* once it has been online for long enough to be given leaders.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

@@ -11,8 +11,6 @@ Each run changes one dead member of a copyset (a *group* in `view.model`), in th
    member for this.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from curve_storage.mds.schedulers.target_choice import choose_target

@@ -9,8 +9,6 @@ such a replica is rebuilt, and not moved. The *suspect* copysets include all tha
 are searched.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from curve_storage.mds.schedulers.copyset_balance import has_all_replicas, keeps_servers, plan_move

@@ -5,8 +5,6 @@ a *node* is a chunkserver or metaserver. Only the *suspect* copysets, which may 
 while they are *idle*: with a leader, and with no other change in progress.
 """
 
-from __future__ import annotations
-
 from curve_storage.mds.schedulers.target_choice import choose_target
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 

@@ -10,8 +10,6 @@ A `place` identifies a pool. For each disk, `view.load` counts its replicas, and
 it. `node.per_copyset` is their average size, and `node.size_of` estimates one copyset's from its allocated chunks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ particular disks have room for it, however much the pool has. Its *chain* of clo
 The source may be a deleted volume, because snapshots outlive their volume and can still be cloned.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

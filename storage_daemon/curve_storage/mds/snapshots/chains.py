@@ -11,8 +11,6 @@ shares into it, which ends the chain there.
   Switching between existing snapshots thus makes no chain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import accumulate
 

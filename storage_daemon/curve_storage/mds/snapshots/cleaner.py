@@ -16,8 +16,6 @@ A permanently deleted volume that nothing needs any more is *removable*, and is 
 records change, or those of one of its clones. The cleaner removes it when nothing is left to do.
 """
 
-from __future__ import annotations
-
 from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, NotLeader

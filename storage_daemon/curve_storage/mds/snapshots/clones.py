@@ -11,8 +11,6 @@ Clones of clones form a *chain*, through all of which a read may have to go. A l
 volume in it, which copies the data that it shares.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace

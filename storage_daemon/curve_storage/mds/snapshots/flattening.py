@@ -4,8 +4,6 @@
 the copying. The snapshot cleaner calls `Flattening.advance` periodically until they have finished.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from msgspec.structs import replace

@@ -8,8 +8,6 @@ present attachment, so `hosts[-1]` is the current writer, and the list is empty 
 An *entry* is the volume's record, and its `holder` is the node or component to which the volume is attached.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Collection

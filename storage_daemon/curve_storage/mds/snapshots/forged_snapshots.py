@@ -11,8 +11,6 @@ The remedy is to make that number the volume's `sn`, and to raise `cut_version`.
 with that number. Its list lacks the provisional snapshot, so the copyset drops it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.mds.context import MdsContext

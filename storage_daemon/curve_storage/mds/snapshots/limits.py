@@ -8,8 +8,6 @@ A *hidden* snapshot, such as one that was deleted, exists only for its clones. T
 the data that it shares with its *sources*.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.errors import SnapshotSpaceFull

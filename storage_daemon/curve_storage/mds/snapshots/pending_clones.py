@@ -12,8 +12,6 @@ snapshots. A segment belongs to the snapshots from the number at which it was `b
 A *cut* is the versioned message that tells the copysets a volume's `sn` and its list of snapshots.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -9,8 +9,6 @@ from it. Raising the volume's `cut_version` makes a background task, the *cleane
 The *facts* are the copy of a volume's records in the copysets, from which a restore of the metadata rebuilds them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -192,7 +190,7 @@ class Snapshots:
                 if self.find_refusal(self._namespace.find("", volume)):
                     return None
                 flushed = await self.prepare(volume, labels, for_backup=for_backup)
-            except (NotFound, FailedPrecondition, SnapshotSpaceFull, Unavailable):
+            except NotFound, FailedPrecondition, SnapshotSpaceFull, Unavailable:
                 return None
             return SnapshotRecord(volume=volume, name=names[volume], flushed=flushed, labels=labels)
 

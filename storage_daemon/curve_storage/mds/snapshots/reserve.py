@@ -9,8 +9,6 @@ For example, a pool of 100 GiB is charged 112 GiB, and purging the trash can fre
 volumes with an excess of 7, 4 and 1 GiB, the first two are blocked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from curve_storage.mds.context import MdsContext

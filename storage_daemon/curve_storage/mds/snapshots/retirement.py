@@ -17,8 +17,6 @@ and is left to the garbage collector.
 Nothing is retired while it is set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A rollback makes the volume a clone of its own snapshot. It takes effect when `E
 and `pending_clones` then replaces the volume's segments.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition

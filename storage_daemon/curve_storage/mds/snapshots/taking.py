@@ -19,8 +19,6 @@ The copysets also keep a copy of the volume's records, its *facts*, from which a
 The caller records the facts after step 3, so that a restore keeps the snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple

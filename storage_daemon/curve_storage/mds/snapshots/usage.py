@@ -8,8 +8,6 @@ Each run also updates the *reserve*: the list of the volumes that store so much 
 *blocked* from taking more space on nearly full disks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from contextlib import suppress

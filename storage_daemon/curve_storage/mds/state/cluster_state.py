@@ -5,8 +5,6 @@ A change is first committed to etcd, conditional on this MDS being the leader, a
 loads what etcd really contains. A *term* is the time for which one MDS is the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
@@ -138,7 +136,7 @@ class ClusterState:
         except NotLeader as error:
             self.abandon(error)
             raise
-        except (InvalidArgument, ResourceExhausted):
+        except InvalidArgument, ResourceExhausted:
             # etcd rejected the transaction, so nothing was changed.
             raise
         except CurveError as error:

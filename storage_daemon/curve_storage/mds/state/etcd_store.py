@@ -4,8 +4,6 @@ If a key is corrupt on one etcd member, that member lacks a record or returns on
 responses show no error. Each load therefore compares the number of records on all members and trusts the majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import suppress
 

@@ -10,8 +10,6 @@ may predate a change of the active key. For example:
     A restore            a: 1, b: 2, (restore): 3   unknown
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from curve_storage.mds.state.cluster_state import ClusterState

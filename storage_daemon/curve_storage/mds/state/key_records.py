@@ -4,9 +4,7 @@ A volume's record is in every copyset with one of its chunks, and that of a file
 It is a version (u64, big-endian) followed by a `WrappedKey` as MessagePack. The servers only compare records.
 """
 
-from __future__ import annotations
-
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +14,6 @@ from curve_storage.errors import Corruption
 from curve_storage.mds.state.records import EntryRecord, FilesystemRecord
 
 _VERSION_BYTES: Final = 8
-_RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)
 
 
 def encode(record: EntryRecord | FilesystemRecord) -> bytes:
@@ -38,7 +35,7 @@ def decode(key_record: bytes) -> WrappedKey:
         raise Corruption(f"the key record of a file system is invalid: {error}", todo="Use another dump") from error
 
 
-def merge(record: _RecordT, key_record: bytes) -> _RecordT:
+def merge[RecordT: (EntryRecord, FilesystemRecord)](record: RecordT, key_record: bytes) -> RecordT:
     """Return the record of a volume or file system, updated with the data key in `key_record` if that is newer."""
     # The version comes first and is big-endian, so comparing the bytes compares the versions.
     if key_record <= encode(record):

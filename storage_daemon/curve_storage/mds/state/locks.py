@@ -1,7 +1,5 @@
 """Asynchronous locks keyed by ID, such as one lock per volume or directory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -5,8 +5,6 @@ replaces the value on all members. The put is not conditional on the record's va
 its own copy, so the corrupt member could reach a different result from the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_storage.errors import Corruption, NewerVersion, ResourceExhausted
@@ -23,7 +21,7 @@ _repaired = metrics.counter(
 def is_intact(key: str, copy: MemberCopy) -> bool:
     try:
         decode(key, copy.value)
-    except (Corruption, NewerVersion):
+    except Corruption, NewerVersion:
         return False
     return True
 

@@ -17,8 +17,6 @@ Many fields exist only for a *restore*, which rebuilds these records from a back
 hold. The *instant restore* of one volume from its backup (`PendingRestore`) is unrelated.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any

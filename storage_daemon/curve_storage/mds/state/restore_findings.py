@@ -7,8 +7,6 @@ These findings are records in etcd, unlike those of `curve doctor`. The cluster 
 `curve metadata accept`.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import FindingRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables

@@ -7,8 +7,6 @@ is A, B, A, B and so on. Only the pattern (A, B) and its number of repetitions (
 they are the segment's *placement*. `born` is the number of the first snapshot that can include the segment.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator, Mapping

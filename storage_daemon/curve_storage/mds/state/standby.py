@@ -12,8 +12,6 @@ A *fenced* commit is one that etcd accepts only from the current leader. While a
 records are a mixture that may be inconsistent, so a standby keeps no copy during that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The interface to the persistent storage of the MDS. `etcd_store.EtcdStore` implements it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol

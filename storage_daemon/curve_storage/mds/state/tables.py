@@ -4,13 +4,10 @@ An *entry* is the record of a volume or a directory. A volume is *deleted* while
 DELETING once it has been deleted permanently. A *hidden* snapshot exists only for the volumes that share its data.
 """
 
-from __future__ import annotations
-
 from collections import Counter as Tally
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from curve_storage.mds.state.records import (
     DELETING,
@@ -44,11 +41,8 @@ from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
 from curve_storage.model.feature_level import OLDEST
 from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, in_whole_chunks
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-def _remove_nested(table: dict[K, dict[int, V]], outer: K, inner: int) -> None:
+def _remove_nested[K, V](table: dict[K, dict[int, V]], outer: K, inner: int) -> None:
     del table[outer][inner]
     if not table[outer]:
         del table[outer]

@@ -12,8 +12,6 @@ Retirement is permanent.
 If several processes serve a disk, each change applies to all of them in one transaction.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -14,8 +14,6 @@ Versions are still checked afterwards, so a chunkserver that reports late can st
 from a backup postpones the confirmation until it has finished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -8,8 +8,6 @@ advances with the wall clock but never decreases, even if the clock does. Only a
 report less than it did before.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

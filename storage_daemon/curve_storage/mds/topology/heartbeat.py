@@ -7,8 +7,6 @@ disk and sends back. A mark that is newer than the metadata shows that etcd has 
 fits is a *witness*, and a new MDS leader needs some before it serves volumes (see `metadata_version`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol

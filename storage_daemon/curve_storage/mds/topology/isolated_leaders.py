@@ -5,8 +5,6 @@ could ever be replaced. The MDS therefore requests that a reachable member take 
 cannot reach the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -10,8 +10,6 @@ confused with a lost disk that returns. It goes through these steps instead:
 3. Each affected volume is either deleted, or `volumes.loss_acceptance` gives it empty chunks in the successor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from curve_storage.aio.pacing import batches

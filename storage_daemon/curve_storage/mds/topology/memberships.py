@@ -13,8 +13,6 @@ committed. Replacing member 3 with member 4 gives these reports, if the record h
 A new copyset is *established* once all its initial members have reported their replicas.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.mds.context import MdsContext

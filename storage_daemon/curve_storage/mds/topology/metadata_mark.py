@@ -4,8 +4,6 @@ The MDS versions its metadata with a counter, the *stamp*. Each leadership term 
 lists the terms that led to it. A chunkserver stores the newest mark on its disk, and reports it in every heartbeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

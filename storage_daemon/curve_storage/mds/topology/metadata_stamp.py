@@ -11,8 +11,6 @@ The jump *settles* the metadata: any other history is abandoned. Marks up to `Cl
 checked, so a chunkserver that returns with a mark from such a history is accepted again.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.mds.context import MdsContext

@@ -24,8 +24,6 @@ A refusal is kept in `state.refusal`, and `state.check` raises it. The *grace pe
 gives the chunkservers to report.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ membership, which starts at 1 and increases with every completed change. A new c
 initial members have reported their replicas. `monitor.holders` lists the chunkservers that report each copyset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum

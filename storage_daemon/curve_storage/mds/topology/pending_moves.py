@@ -8,8 +8,6 @@ to the records may therefore already have a vote that the copyset needs, and ret
 a heartbeat that lists all replicas of its sender.
 """
 
-from __future__ import annotations
-
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.operations import ChangeState

@@ -7,8 +7,6 @@ allow it. It also increases the scatter width (the number of chunkservers with w
 possible.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

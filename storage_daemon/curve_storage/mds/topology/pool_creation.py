@@ -7,8 +7,6 @@ heartbeats.
 A *local* pool has one replica, on one machine, and a name of the form NAME@NODE.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ record remains as a tombstone, so that a chunkserver that was offline is instruc
 returns.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound

@@ -14,8 +14,6 @@ A copyset that had no surviving replica gets a *successor* in the same way, even
 A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

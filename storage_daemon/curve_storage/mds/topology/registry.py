@@ -19,8 +19,6 @@ If several processes serve a disk, each registers in this way, and the others pr
 they belong to it. They all have the same zone, which keeps the replicas of a copyset on separate disks.
 """
 
-from __future__ import annotations
-
 import hmac
 from dataclasses import dataclass
 

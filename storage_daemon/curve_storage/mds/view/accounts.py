@@ -5,8 +5,6 @@ has been purged from it and whose data remains. A volume's *sources* are those w
 its *tenant* is the namespace of its PVC, or else its owner.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ It is *lagging* if it has learners, which are new members that do not vote yet, 
 the kind and the name of a pool, and replicas move only between daemons that have the same one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Calculate the usable capacity of pools and the space that is left for new volumes. All sizes are in bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 from typing import NamedTuple

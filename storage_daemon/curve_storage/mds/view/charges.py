@@ -9,8 +9,6 @@ that has overwritten 3 GiB since a snapshot is charged 13 GiB. Sizes count in wh
 A deleted volume is charged only what it stores, and nothing once it is purged and no longer needed.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ trusted such a clock, it could purge the trash prematurely, and token expiry tim
 leader change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import median, median_low
 from typing import Final

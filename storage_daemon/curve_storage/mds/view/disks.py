@@ -1,7 +1,5 @@
 """Combine the reports of the processes that serve a disk, so that administrators see a single disk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ Draining all of them would leave no space to rebuild a disk that is really lost,
 A chunkserver's `admin` state is READWRITE while it is in normal use. Setting it to PENDING starts the drain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -22,8 +22,6 @@ Accounts are computed lazily. A change marks a volume, and the next query comput
 has changed, the volume's sources are marked in turn.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

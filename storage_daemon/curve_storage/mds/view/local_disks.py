@@ -4,8 +4,6 @@ A local pool has no other replica to fail over to, and a lost disk can stay lost
 pools may therefore wait for it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.mds.state.records import CopysetRecord, PoolRecord

@@ -4,8 +4,6 @@ A copyset is *lost* if all its replicas were on disks that an administrator has 
 record of what it held: data is lost for as long as a segment or a metadata partition names such a copyset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
 

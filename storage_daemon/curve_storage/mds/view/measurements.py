@@ -9,8 +9,6 @@ A `VolumeUsage` is in bytes. `stored` is the size of the volume's own files: `al
 what it reads from each other volume. `tables.allocated`, in contrast, is the full size of its segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

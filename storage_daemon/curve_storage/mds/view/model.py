@@ -9,8 +9,6 @@ A *stale holder* is a former member that has not deleted its replica yet, and a 
 receives data but does not vote. A node's *load* is its number of copysets.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Track which pools accept new data, so that nothing is placed in a pool while it is being deleted."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ The *epoch* of a copyset counts its completed membership changes, and is unrelat
 `target` is the chunkserver that is added, removed or made leader. CHANGE_PEER replaces the member `old` with it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ A copyset is *established* once all its initial members have reported their repl
 merely not been created yet. A *term* in a report is that of Raft. "This term" is the time since this MDS became leader.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

@@ -4,8 +4,6 @@ A snapshot reserves nothing, so a volume that is overwritten afterwards can take
 That is harmless while the disks have room. Once they run short, only that volume's writes wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

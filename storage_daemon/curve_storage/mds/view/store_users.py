@@ -1,7 +1,5 @@
 """Find the file systems that keep the contents of their files in a block volume. This module performs no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

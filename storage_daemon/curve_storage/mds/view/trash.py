@@ -7,8 +7,6 @@ The `ledger` has an *account* for each volume. `charged` is the pool's space tha
 deleted volume is only what it stores. `reclaimable` is the part of that which purging the trash would free.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ proportion to its weight, which is the room on its disks. Over many allocations 
 proportional to its weight. With equal weights this is round robin.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Mapping, Sequence

@@ -20,8 +20,6 @@ may write: the one machine that has last acquired it, whose node is then the hol
 replication, and cannot be taken from it even by force.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable

@@ -3,8 +3,6 @@
 Nothing is stored in etcd, because nodes repeat their reports for as long as they apply.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import PermissionDenied
 from curve_storage.mds.context import MdsContext
 

@@ -4,8 +4,6 @@ A segment is sent to its copysets before a client can learn of it, so the table 
 chunks. See docs/development/formats.md, "Chunk allocations".
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

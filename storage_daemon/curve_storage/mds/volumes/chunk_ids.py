@@ -9,8 +9,6 @@ The copyset records which volume the chunk belongs to. All IDs stay below 2**62,
 them unboxed.
 """
 
-from __future__ import annotations
-
 from curve_storage.mds.context import MAX_PLAUSIBLE_TIME, MdsContext
 from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS
 

@@ -7,8 +7,6 @@ copysets are known to have.
 The *facts* of a volume are a copy of its metadata in the copysets, from which a restore of the metadata recovers it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The copy is called the volume's *facts*, and the copysets its *homes*. A volume 
 neither answers. Its `HomeRecord` lists every copyset that may have a version of its facts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

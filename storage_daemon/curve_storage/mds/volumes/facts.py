@@ -11,8 +11,6 @@ the MDS could have crashed, and a restore continues from there.
 A restore may miss facts that were on lost disks. Until that is accepted, a newer backup can bring them back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

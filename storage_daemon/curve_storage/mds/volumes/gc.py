@@ -8,8 +8,6 @@ Besides its current segments, a volume may have *held* ones, which a rollback ha
 nothing uses any more. The chunks of all three kinds are deleted.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from itertools import chain

@@ -13,8 +13,6 @@ An *unrestored* block cannot be read: the chunkserver returns an error, on which
 the backup and reads again. This is unrelated to a restore of the metadata.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ The new chunks keep their IDs, and are allocated in the *successors* of the lost
 The volume's snapshots share its chunks, and get the zeros too. A clone has its own, and is accepted separately.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, NotFound, Unavailable

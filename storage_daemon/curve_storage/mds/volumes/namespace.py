@@ -15,8 +15,6 @@ A pool admits volumes by what they are *charged*, not by what they store (see `m
 that a higher charge fits, and holds that space until the change has been committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from contextlib import AbstractContextManager
 

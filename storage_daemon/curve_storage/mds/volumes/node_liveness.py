@@ -10,8 +10,6 @@ one is the holder. Every access token carries the volume's *epoch*. Fencing take
 etcd, and is then sent to the volume's copysets, which reject older tokens from then on. See `attachment`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

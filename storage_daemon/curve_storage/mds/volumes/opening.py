@@ -24,8 +24,6 @@ one too. It does not replace the machine, which may take the volume back with a 
 A *shared* volume is attached to several nodes. Only its *owner*, the machine that has last acquired it, may write.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

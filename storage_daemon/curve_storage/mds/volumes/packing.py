@@ -11,8 +11,6 @@ disks are added. The volume then continues in a twin with the same leader, so th
 and syncs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Validate volume paths, snapshot names and sizes. Paths name volumes in the MDS's own directory tree."""
 
-from __future__ import annotations
-
 from curve_storage.errors import InvalidArgument
 from curve_storage.mds.config import MdsConfig
 from curve_storage.units import format_quantity, format_size

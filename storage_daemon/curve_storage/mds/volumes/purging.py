@@ -12,8 +12,6 @@ as free. The mark is then committed here. Volumes are chosen for three reasons:
 The *ledger* is the account of the space that each volume takes. *Reclaimable* is what purging the trash would free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -7,8 +7,6 @@ A volume's *epoch* increases when it passes to another node. To *fence* is to te
 reject the writes of earlier ones.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import DataLost, Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller

@@ -16,8 +16,6 @@ writer is *lost* if its session has expired or was replaced. It reports nothing,
 because a copyset learns of a higher generation only from the writes that carry it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

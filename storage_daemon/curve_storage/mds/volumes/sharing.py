@@ -20,8 +20,6 @@ In the last row, the device on node a finds that attachment 5 is gone, and so ca
 The functions return the changed volume, or the same object if there is nothing to do. `where` is the volume's path.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, PermissionDenied

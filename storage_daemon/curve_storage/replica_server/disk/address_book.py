@@ -4,8 +4,6 @@ They are stored on disk, so that replicas can find their peers after a restart e
 a checksum, because a corrupted digit would still give a valid address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

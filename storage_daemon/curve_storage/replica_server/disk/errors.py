@@ -1,7 +1,5 @@
 """Classify file system errors as a full disk, a failed disk, or a problem that is not the disk's fault."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ the disk may refuse the file, or no MDS may be leading. If only the file is writ
 failure in every heartbeat.
 """
 
-from __future__ import annotations
-
 import threading
 from concurrent import futures
 from functools import partial

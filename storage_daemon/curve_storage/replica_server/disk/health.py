@@ -3,8 +3,6 @@
 The *store* here is the data directory of a chunkserver or metaserver, and not an object store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

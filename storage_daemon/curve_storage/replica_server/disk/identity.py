@@ -8,8 +8,6 @@ The MDS issues the *secret* together with the ID, and the server presents it fro
 disk. Metaservers use the same file, so `chunkserver_id` can be the ID of either kind of server.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import uuid as uuid_module
@@ -79,7 +77,7 @@ def peek(directory: Path) -> DiskIdentity:
             body = mirrored_file.decode(path.read_bytes())
             if body.pop("version", None) == VERSION:
                 return DiskIdentity(**body)
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             continue
     return DiskIdentity("")
 

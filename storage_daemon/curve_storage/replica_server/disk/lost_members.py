@@ -4,8 +4,6 @@ They are stored on disk, so that they are ignored after a restart even if no MDS
 metadata from an older backup learns of them again. A disk that finds its own ID here never serves again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -15,8 +15,6 @@ The file also holds three values that the next start needs:
 - `kept_ms`, which serves the opposite check: it reveals to the MDS that this disk has been rolled back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Executor
 from pathlib import Path

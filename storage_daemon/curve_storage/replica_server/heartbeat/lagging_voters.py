@@ -4,8 +4,6 @@ Such a voter may still send heartbeats to the MDS, for example if its disk hangs
 Without this report its copysets would count as healthy, and another of their members might be restarted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -7,8 +7,6 @@ A copyset is a Raft *group*. `Copysets` lists the replicas on the disk: `by_grou
 that are corrupt, and `newer` those whose files a newer release has written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Register this disk with the MDS, or update its address after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

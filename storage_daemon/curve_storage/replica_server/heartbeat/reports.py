@@ -6,8 +6,6 @@ Each heartbeat of a chunkserver or metaserver reports the replicas whose `signat
 because the next one needs a newer version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from curve_storage.consensus.api import GroupStatus, Membership, Role

@@ -17,8 +17,6 @@ the Raft host runs them without applying entries. Those in `damaged` are not run
 An *order* is an instruction of the MDS for a copyset, such as to change its members or transfer its leadership.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import replace

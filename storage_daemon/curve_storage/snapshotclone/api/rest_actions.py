@@ -16,8 +16,6 @@ A task that has ended stays listed until it expires. `runner.redirect` interrupt
 and lets it continue from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import IntEnum

@@ -4,8 +4,6 @@ The interface is that of the original Curve's snapshotclone service (see `rest_a
 request per connection, and limits the size, duration and number of connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac
@@ -91,7 +89,7 @@ class RestServer:
             path, _, query = target.partition("?")
             pairs = parse_qsl(query, errors="strict", max_num_fields=32)
             headers = http.client.parse_headers(io.BytesIO(rest))
-        except (ValueError, http.client.HTTPException):
+        except ValueError, http.client.HTTPException:
             return HTTPStatus.BAD_REQUEST, result(Code.BAD_REQUEST, "the request is not valid HTTP")
         if not (user := self._authenticate(str(headers.get("Authorization", "")))):
             return HTTPStatus.UNAUTHORIZED, result(

@@ -1,7 +1,5 @@
 """The gRPC interface of the snapshotclone service."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,12 +1,10 @@
 """Read a backup store for an export: without changing it, and waiting for a limited time during an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
@@ -20,7 +18,6 @@ from curve_storage.snapshotclone.store.known_backups import without_traceback
 from curve_storage.snapshotclone.store.missing_objects import LISTED_SECONDS
 from curve_storage.snapshotclone.store.repository import UNREADABLE, Repository
 
-T = TypeVar("T")
 OUTAGE_SECONDS: Final = LISTED_SECONDS + 300.0
 """For how long a request that fails is repeated.
 
@@ -129,7 +126,7 @@ class Bucket:
         except WrongKey as error:
             raise _with_remedy(error) from error
 
-    async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def with_retries[T](self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Make a request, and repeat it for OUTAGE_SECONDS while the store is unavailable."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(0.2, 10.0)

@@ -4,8 +4,6 @@ A backup holds the plaintext of an encrypted volume or file system, and is encry
 export therefore needs no data key, and its result is not encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Write a new file that has its name only once it is complete, and that never replaces another."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

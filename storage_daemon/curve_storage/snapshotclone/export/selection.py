@@ -1,7 +1,5 @@
 """Find the backups that a name refers to, without I/O. A *series* is the set of backups of one volume."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final

@@ -8,8 +8,6 @@ precedes it as *records*, in a member of its own. The content of a sparse file i
 data, followed by those regions.
 """
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Iterable

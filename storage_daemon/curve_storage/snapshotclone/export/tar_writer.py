@@ -9,8 +9,6 @@ An *item* is an inode, a further name, an extended attribute or an *extent*, whi
 an inode by its *index*, which is 0 for the top directory.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import stat
 from collections.abc import Callable, Iterator

@@ -20,8 +20,6 @@ The time between two passes is counted with the monotonic clock and stored in et
 restart can shorten it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -4,8 +4,6 @@ A metadata backup is a snapshot of etcd. Its *manifest* describes it, and its *s
 cluster's backups without relying on a clock (see `store.metadata_store`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import tempfile

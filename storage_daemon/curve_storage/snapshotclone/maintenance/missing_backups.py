@@ -8,8 +8,6 @@ Other clusters lack those records, and would take its data for unused. A daily *
 They would also take an older backup for the newest, so the store gets a *report* with the description of each.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

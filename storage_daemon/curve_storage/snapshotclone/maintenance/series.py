@@ -7,8 +7,6 @@ its *parent*. A restore uses the packs in its *hold*, which is its own copy of a
 A mistake here would delete the data of a backup, so a listing of the store is not trusted to be complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The collector calls this in its daily pass. Backups store their data in objects 
 lists those that it uses. Each pass reads another share of the packs, so that all are read in turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import suppress

@@ -10,8 +10,6 @@ is left out in two cases:
 - It is not in the base, and is unavailable or is being restored from a backup. Its full copy would delay every point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A recovery point is a snapshot of all volumes at one instant. The sites exchange
 backup target, which is called the store.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_storage.model.standby_content import PointId

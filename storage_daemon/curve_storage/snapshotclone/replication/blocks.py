@@ -5,8 +5,6 @@ object, and to revert a standby volume to a snapshot. A `ChunkChange` has a bitm
 An `Extent` is a range with its new data, and stands for a discard if the data is empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -57,9 +55,7 @@ class Batch:
     size: int = 0
 
 
-async def divide(
-    reader: SnapshotReader, changes: AsyncIterable[ChunkChange], start: int = 0
-) -> AsyncGenerator[Batch, None]:
+async def divide(reader: SnapshotReader, changes: AsyncIterable[ChunkChange], start: int = 0) -> AsyncGenerator[Batch]:
     """Split the changed blocks of a snapshot, from offset `start` on, into batches of bounded size.
 
     At least one batch is yielded. Changed blocks that have no data are listed as discards.

@@ -15,13 +15,11 @@ encrypted with an earlier one. Each state therefore lists the fingerprints of it
 or needs another key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -37,7 +35,6 @@ from curve_storage.snapshotclone.steps.slots import TransferSlots, TransferState
 from curve_storage.snapshotclone.store.repository import UNREADABLE, list_directory, within
 from curve_storage.units import KiB
 
-T = TypeVar("T")
 PREFIX: Final = "replications"
 """The directory below the configured location that holds all objects."""
 _STATE_TIMEOUT_SECONDS: Final = 10.0
@@ -85,7 +82,7 @@ class SharedStore:
             self._is_prepared = True
         return self._store
 
-    async def read(self, path: str, kind: type[T], timeout: float) -> tuple[T, int]:
+    async def read[T](self, path: str, kind: type[T], timeout: float) -> tuple[T, int]:
         """Return an object and its stored size. Raise NotFound, Unavailable or one of UNREADABLE."""
         store = await self.open()
         # The S3 client makes a request for a large range wait behind other downloads. A state is therefore requested

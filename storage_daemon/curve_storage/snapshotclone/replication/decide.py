@@ -21,8 +21,6 @@ The peer's state may be of any age, and an action may be interrupted anywhere. T
 `role_changes` applies the second rule, and `offers` the third.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.model.standby_content import PointId

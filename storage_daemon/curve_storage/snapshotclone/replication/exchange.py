@@ -5,8 +5,6 @@ sender uploads the changes of a point, and announces them in its state as an *of
 offer by listing the point in its own state. The sender then deletes the upload. The other site is the *peer*.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.crypto.keyring import Keyring

@@ -8,10 +8,8 @@ To *seal* an object is to encrypt and authenticate it. The other site may be fau
 is read from the store has limits.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -25,7 +23,6 @@ from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.snapshotclone.store.format import compress, decode, decompress, pad
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
-T = TypeVar("T")
 BATCH_BYTES: Final = 4 * MiB
 """The most data in one object, before compression."""
 MAX_EXTENTS: Final = 8192
@@ -217,7 +214,7 @@ def seal(value: State | Changes, path: str, sealer: Sealer) -> bytes:
     return sealer.seal(pad(compress(msgspec.msgpack.encode(value))), f"replication/{path}".encode())
 
 
-def unseal(stored: bytes, path: str, sealer: Sealer, kind: type[T]) -> T:
+def unseal[T](stored: bytes, path: str, sealer: Sealer, kind: type[T]) -> T:
     """Verify and decode the stored object at `path`, which holds a site's state or a volume's changes.
 
     Raises Corruption, NewerVersion or WrongKey.

@@ -16,8 +16,6 @@ instance, because the MDS does not check who leads.
 `local` has this site's record and volumes of the replication. A *member* is a volume's entry in that record.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

@@ -10,8 +10,6 @@ snapshots. A wrong version can thus delay a write, for at most MAX_IDLE_SECONDS,
 point of a demotion is always taken.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_storage.clock import Clock

@@ -5,8 +5,6 @@ the metadata. A restore of the metadata does recover the labels of volumes, from
 copy of the settings and of its own member there. The labels are written before anything relies on a change.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -14,8 +14,6 @@ marks the record. The runner does the work and then sets `is_removed`, after whi
 as the *holder* of each volume, instead of a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator

@@ -10,8 +10,6 @@ for ordinary use. It is then *retained*, which means that the status lists it un
 An `OfferedVolume` describes a volume in a point that the other site has uploaded. Its `key` is the user's name for it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The Prometheus metrics of replications, which only the active instance exports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from curve_storage.client.replications import phase_name, role_name

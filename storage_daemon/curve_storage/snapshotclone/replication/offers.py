@@ -15,8 +15,6 @@ newer one. A base of None means a full copy. `own` is this site's state, and `pe
 This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication.actions import (
     Send,

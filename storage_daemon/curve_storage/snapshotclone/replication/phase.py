@@ -10,8 +10,6 @@ At a standby, the volumes are attached to the replication as if it were a node (
 them. `full_keys` are the user's names for the volumes that a transfer copies in full.
 """
 
-from __future__ import annotations
-
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication import offers
 from curve_storage.snapshotclone.replication.format import State

@@ -4,8 +4,6 @@ A *point* is a snapshot of all volumes at one instant, and newer points have gre
 standby volume a *mark* of what it contains. `local` has the volumes, the points and the replication's record.
 """
 
-from __future__ import annotations
-
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication import holding, membership, reverting

@@ -12,8 +12,6 @@ From `Transfer` come `_local`, the replication's record, volumes and points at t
 the backup target. An object is handled while holding a *slot*, which limits the memory that all replications use.
 """
 
-from __future__ import annotations
-
 import secrets
 
 from msgspec.structs import replace

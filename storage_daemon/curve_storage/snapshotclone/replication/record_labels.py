@@ -4,8 +4,6 @@ A *member* is a volume's entry in the replication's record. Each volume has a co
 the record is rebuilt after a restore of the metadata. A volume is *held* while it is attached to the replication.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.proto import mds_pb2

@@ -9,8 +9,6 @@ A *forced* change of role does not wait for the other site or for the applicatio
 for it by quoting the current *force token*, which then changes, so that repeating the request forces nothing.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

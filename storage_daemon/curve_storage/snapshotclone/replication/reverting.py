@@ -13,8 +13,6 @@ a standby that goes on receiving.
 `point.label` has the point's ID and time, and `point.snapshots` its snapshots by UID. `sn` is a snapshot's number.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterable
 from contextlib import aclosing

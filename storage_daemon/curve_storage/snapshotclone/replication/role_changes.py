@@ -12,8 +12,6 @@ A *point* is a snapshot of all volumes at one instant. A site's *head* is its ne
 An *offer* is a point that the peer has uploaded. `EndForce` clears a forced request that is finished or impossible.
 """
 
-from __future__ import annotations
-
 from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication.actions import (
     Action,

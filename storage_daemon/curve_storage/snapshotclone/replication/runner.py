@@ -15,8 +15,6 @@ While nothing is written, the primary *confirms* its last point instead of takin
 Only the monotonic clock decides when something happens. Wall times are merely reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

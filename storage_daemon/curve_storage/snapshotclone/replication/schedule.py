@@ -4,8 +4,6 @@ The other site is the *peer*. Each site publishes a `State`, with its role and i
 for requests, so a site polls often only while it expects an answer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ The changes of each volume travel as a chain of objects. Each is named after the
 where the next one does. If the receiver reports one as damaged, the sender *repairs* the offer by uploading it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace

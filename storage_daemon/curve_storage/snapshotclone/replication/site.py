@@ -7,8 +7,6 @@ A volume is *held* if the MDS has attached it to the replication instead of a no
 to it, to apply the other site's changes. A standby's volumes are held.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from curve_storage.model.standby_content import PointId

@@ -8,8 +8,6 @@ Such a volume is *held*. `local.points` has the complete points, and `local.inco
 is incomplete. `local.all_points` has both.
 """
 
-from __future__ import annotations
-
 from curve_storage.errors import FailedPrecondition
 from curve_storage.model.standby_content import AtPoint, PointId
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point

@@ -5,8 +5,6 @@
 volumes at one instant.
 """
 
-from __future__ import annotations
-
 from curve_storage.client.replications import describe_volume_problems
 from curve_storage.crypto.keyring import find_shared_key
 from curve_storage.proto import replications_pb2 as pb

@@ -1,7 +1,5 @@
 """Measure the time since an event with the monotonic clock."""
 
-from __future__ import annotations
-
 import math
 
 from curve_storage.clock import Clock

@@ -1,7 +1,5 @@
 """What the sender and the receiver of a recovery point have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from curve_storage.snapshotclone.replication.bucket import Bucket

@@ -13,8 +13,6 @@ the marks reveal it. After the loss of a volume, it has only some of its snapsho
 `confirm_leadership` stops an instance of this service that has lost its leadership, which the MDS does not check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import defaultdict

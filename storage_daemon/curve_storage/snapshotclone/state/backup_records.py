@@ -6,8 +6,6 @@ that vanishes is noticed (see `missing_backups`). They also tell how much of the
 Each *series*, which is the set of backups of one volume, has one record. The collector rebuilds lost records.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 

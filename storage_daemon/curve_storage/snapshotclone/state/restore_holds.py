@@ -7,8 +7,6 @@ The hold is *renewed* each day, and deleted when the restore has ended. If its c
 the collectors of the other clusters eventually delete it (see `collector`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple

@@ -7,8 +7,6 @@ A key is *retired* once both sites have it and neither uses it. It may have leak
 state that lists no other key. A replication therefore never returns to a retired key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection

@@ -10,11 +10,9 @@ The *active* instance of the snapshotclone service is the one that leads its ele
 them only while the writer still leads. A *deposed* instance has lost its leadership, and may not know it yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import Literal, TypeVar
+from typing import Literal
 
 import crc32c
 import msgspec
@@ -25,7 +23,6 @@ from curve_storage.errors import CurveError, NotLeader
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.telemetry import logs
 
-T = TypeVar("T")
 _PREFIX = b"snapshotclone/task/"
 _STATE_PREFIX = b"snapshotclone/state/"
 Kind = Literal["backup", "delete", "verify", "restore", "copy", "clone"]
@@ -191,11 +188,11 @@ class TaskTable:
         """
         await self._commit({})
 
-    async def read_state(self, name: str, kind: type[T]) -> T | None:
+    async def read_state[T](self, name: str, kind: type[T]) -> T | None:
         """Read a record of the service's background work from etcd. Return None if it is missing or damaged."""
         return next(iter((await self.read_states(name, kind)).values()), None)
 
-    async def read_states(self, prefix: str, kind: type[T]) -> dict[str, T | None]:
+    async def read_states[T](self, prefix: str, kind: type[T]) -> dict[str, T | None]:
         """Read the records of background work whose names start with `prefix` from etcd, by name.
 
         A damaged record is returned as None.
@@ -231,7 +228,7 @@ class TaskTable:
         await asyncio.shield(commit())
 
 
-def _decode_state(stored: bytes, kind: type[T]) -> T | None:
+def _decode_state[T](stored: bytes, kind: type[T]) -> T | None:
     checksum, body = stored[:_CHECKSUM_BYTES], stored[_CHECKSUM_BYTES:]
     if checksum != _checksum(body):
         return None

@@ -7,8 +7,6 @@ Each *series*, which is the set of backups of one volume, has one record. A pass
 newest intact one in it, so its size does not depend on the length of a healthy history.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 

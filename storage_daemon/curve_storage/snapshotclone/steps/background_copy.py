@@ -9,8 +9,6 @@ is *lost* if the backup has no intact copy of it. `run.waiting` is the error tha
 clears it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

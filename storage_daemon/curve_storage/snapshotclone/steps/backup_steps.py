@@ -7,8 +7,6 @@ A *series* is the set of backups of one volume. The *collector* is the backgroun
 backup uses. A *deposed* instance of the service has lost its leadership, and stops when it next saves its task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

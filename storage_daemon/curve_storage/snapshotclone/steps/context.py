@@ -11,8 +11,6 @@ A task may have a *temporary* snapshot, which it deletes afterwards. To back up 
 CSI driver takes their temporary snapshots together, before the tasks exist. Such a snapshot is *reserved*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

@@ -7,8 +7,6 @@ The pages that this module yields are batches of items, each of which the restor
 command. They are unrelated to the pages of a backup's index.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import AsyncIterator
 

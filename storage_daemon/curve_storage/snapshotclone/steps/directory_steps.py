@@ -13,8 +13,6 @@ task's `source` is the *header* that describes the backup. A backup runs `take_s
 hidden name. `check_metadata` is a step of a verification. A backup's *index* is the object that lists its contents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

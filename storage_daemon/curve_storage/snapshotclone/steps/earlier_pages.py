@@ -8,8 +8,6 @@ the SHA-256 of the content. A backup stores a *hint* that an identity had a cert
 *lookup* value, which can be derived from the identity or from the hint. Only the whole hint proves a match.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -11,8 +11,6 @@ A *task* is the record of the restore in etcd, and a *run* is its execution by t
 the volume. A *partial* restore writes zeros for data that the backup has lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from curve_storage.aio.tasks import TaskSet

@@ -16,8 +16,6 @@ backup reads the piece again, and either records the loss too or finds the data.
 A *page* is a group of consecutive pieces. Their list is stored like a piece, with a hint for the whole page.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -5,8 +5,6 @@ restored yet asks this service to *fetch* it, and then repeats the read. The bac
 PIECE_BYTES, which are numbered by their offset. A piece is *lost* if the backup has no intact copy of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

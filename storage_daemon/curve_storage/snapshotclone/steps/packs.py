@@ -4,8 +4,6 @@ A backup consists of *pieces* of content. A stored copy of a piece is a *blob*, 
 called *packs*. A backup's *index* lists the packs that it uses, which include packs of earlier backups of its source.
 """
 
-from __future__ import annotations
-
 from curve_storage.crypto.encryption import Cipher
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import (

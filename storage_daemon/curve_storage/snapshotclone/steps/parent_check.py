@@ -4,8 +4,6 @@ Reading them all would cost as much as a full backup, so a healthy parent is onl
 the sample, so any sign of it leads to a closer check. Otherwise an unrestorable backup would be reported as done.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 

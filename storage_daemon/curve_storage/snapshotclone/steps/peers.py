@@ -4,11 +4,8 @@ The *peers* are the other candidates of the election. Each has its own slots and
 enforces. A peer whose transfer fails is *suspended*, and gets no work for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
-from typing import TypeVar
 
 import msgspec
 
@@ -26,7 +23,6 @@ from curve_storage.snapshotclone.steps.slots import TransferSlots, TransferState
 from curve_storage.snapshotclone.store import format
 from curve_storage.telemetry import logs, metrics
 
-T = TypeVar("T")
 POLL_SECONDS = 5.0
 MIN_SUSPENSION_SECONDS = 10.0
 _SUSPENSION_FACTOR = 10
@@ -68,7 +64,7 @@ class Peer:
     async def close(self) -> None:
         await self._client.close()
 
-    async def perform(self, transfer: transfers.Transfer, result: type[T], size: int, state: TransferState) -> T:
+    async def perform[T](self, transfer: transfers.Transfer, result: type[T], size: int, state: TransferState) -> T:
         """Have this peer transfer `size` bytes within its limits. Raise CurveError if the result is not known."""
         self.load += 1
         try:
@@ -83,7 +79,7 @@ class Peer:
     def _take_tokens(self, size: int) -> float:
         return 0.0 if self.is_suspended else self._rate_limit.take(size, self._clock.monotonic())
 
-    async def _call(self, transfer: transfers.Transfer, result: type[T]) -> T:
+    async def _call[T](self, transfer: transfers.Transfer, result: type[T]) -> T:
         request = pb.TransferRequest(setup=self._setup, transfer=msgspec.msgpack.encode(transfer)).SerializeToString()
         started = self._clock.monotonic()
         try:

@@ -9,8 +9,6 @@ backup has no intact copy of it. It stays unrestored, unless the user has reques
 with zeros. The same applies to the *bad blocks* of a piece, which could not be read when the backup was made.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext

@@ -8,8 +8,6 @@ transfer counts as stuck once it is late, and the transfers of other tasks wait 
 counts as stuck until one of its transfers completes in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

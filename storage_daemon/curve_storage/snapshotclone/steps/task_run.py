@@ -12,12 +12,10 @@ A backup or copy reads from a snapshot. Unless the request names one, the task h
 deletes afterwards. The CSI driver may have taken (*reserved*) that snapshot in advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -36,7 +34,6 @@ from curve_storage.snapshotclone.steps.slots import HeldSlot, Rank, TransferStat
 from curve_storage.snapshotclone.store.backup_reader import BackupReader, PageCache
 from curve_storage.telemetry import logs, metrics
 
-T = TypeVar("T")
 SAVE_INTERVAL_SECONDS = 1.0
 FAILING_TURN_SECONDS = 60.0
 """How long a backup may repeat one request in its slot while other backups wait for a slot."""
@@ -107,7 +104,7 @@ class TaskRun:
             all_lost = LostRanges.parse(source.lost_ranges) | lost
             self.task = replace(self.task, source=replace(source, lost_ranges=str(all_lost)))
 
-    async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def with_retries[T](self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Repeat a request to the backup store while its error is retryable, so that the step keeps its work.
 
         A backup whose request fails leaves its upload slot to a healthy one, by moving to a spare slot if one is free.
@@ -170,7 +167,7 @@ class TaskRun:
         self.context.rate_limit.take(size, self.context.clock.monotonic())
         _transferred.labels(self.task.kind).inc(size)
 
-    async def share(
+    async def share[T](
         self, size: int, *, here: Callable[[], Awaitable[T]], on_peer: Callable[[Peer], Awaitable[T]] | None
     ) -> T:
         """Transfer `size` bytes with `here` or `on_peer`, depending on which instance has the least to do.

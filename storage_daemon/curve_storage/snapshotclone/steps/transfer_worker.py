@@ -4,14 +4,12 @@ Nothing is retried or recorded here. After any error, the active instance perfor
 decides what the error means for its task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -36,7 +34,6 @@ from curve_storage.snapshotclone.steps.transfers import FilePieces, Fill, Upload
 from curve_storage.snapshotclone.store.format import Content, Index
 from curve_storage.snapshotclone.store.repository import Repository
 
-T = TypeVar("T")
 IDLE_SECONDS = 10.0
 """How long a snapshot or volume stays open for further transfers."""
 
@@ -60,7 +57,7 @@ class _Handles:
         self._closing = TaskSet(ignore_exception)
 
     @asynccontextmanager
-    async def use(self, key: Hashable, open_new: Callable[[], AbstractAsyncContextManager[T]]) -> AsyncIterator[T]:
+    async def use[T](self, key: Hashable, open_new: Callable[[], AbstractAsyncContextManager[T]]) -> AsyncIterator[T]:
         handle = self._by_key.setdefault(key, _Handle())
         handle.users += 1
         if handle.expiry is not None:

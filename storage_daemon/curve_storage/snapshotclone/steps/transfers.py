@@ -10,8 +10,6 @@ it needs no fencing, and the active instance can repeat it without knowing what 
 Instances share work only if they run the same version, so these messages can change with any release.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

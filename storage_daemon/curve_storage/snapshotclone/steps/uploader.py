@@ -14,8 +14,6 @@ The pieces that must be read are divided into *batches*. This instance collects 
 others to its *peers*, the other instances, which write a pack for each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

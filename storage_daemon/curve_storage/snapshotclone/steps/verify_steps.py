@@ -4,8 +4,6 @@ A backup's *index* lists *pages*, each a group of *pieces* of its content. The p
 them. A *blob* is one stored copy of a piece, and a *pack* is an object that holds blobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_storage.errors import Corruption

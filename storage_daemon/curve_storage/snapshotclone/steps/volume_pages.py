@@ -8,8 +8,6 @@ The identity of a page consists of the versions of its chunks, which the chunkse
 page do they open the chunks' files to list the written blocks, and report the *tag* that identifies each piece.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import secrets

@@ -16,8 +16,6 @@ period of leadership.
 are *flattened* by copying it. The MDS makes those, so they are not staged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 Each chunk comes with a bitmap, stored as an integer, in which bit N is set if the chunk's block N has been written.
 """
 
-from __future__ import annotations
-
 from curve_storage.block.client.corruption import Salvaged, salvage
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE

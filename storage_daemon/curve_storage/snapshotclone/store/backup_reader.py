@@ -5,8 +5,6 @@ piece is a *blob*, which is a range of an object called a *pack*. The backups of
 See `format`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress

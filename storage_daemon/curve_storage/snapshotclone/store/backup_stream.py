@@ -6,13 +6,11 @@ further names, extended attributes and *extents*, which are ranges of files. Its
 extents, in the same order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -25,13 +23,11 @@ from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_format import BackupItem, ItemDecoder, TreeTotals
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content, Index, Page, Piece
 
-T = TypeVar("T")
-
 
 class DownloadPolicy(Protocol):
     """Decides for how long a stream waits for the store, and how fast it may read."""
 
-    async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def with_retries[T](self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Make a request, and repeat it during an outage."""
         ...
 
@@ -86,7 +82,7 @@ class BackupStream:
             for span in spans:
                 yield span
 
-    async def _run_ahead(self, works: AsyncIterator[Coroutine[Any, Any, T]]) -> AsyncIterator[T]:
+    async def _run_ahead[T](self, works: AsyncIterator[Coroutine[Any, Any, T]]) -> AsyncIterator[T]:
         """Yield the results of `works` in order, while the next ones are running."""
         ahead: deque[asyncio.Task[T]] = deque()
         async for work in works:

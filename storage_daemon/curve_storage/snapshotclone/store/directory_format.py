@@ -8,8 +8,6 @@ it restores.
 Instead, items refer to inodes by their *index*, which counts the inodes of the tree from 0 for the top directory.
 """
 
-from __future__ import annotations
-
 from array import array
 from typing import Annotated, Any, Final
 

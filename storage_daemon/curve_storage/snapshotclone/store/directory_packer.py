@@ -20,8 +20,6 @@ is packed with the short runs that follow. The cuts are the same after a compact
 An item's `index` is the position of its file among the inodes. Only the pieces of volumes have a `number`, so it is 0.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ An *item* is an inode, a further name, an extended attribute or an *extent*, whi
 *slice* is such a range as the file system stores it: either *inline*, with its data in the metadata, or as an object.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ A slice is one write to a range of a file, and newer slices hide older ones. A *
 visible. For example, a slice at 0-100 and a newer one at 40-60 leave the parts 0-40, 40-60 and 60-100.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -18,8 +18,6 @@ refers to the existing blobs of the others.
 The comments above the sections on IDs and on indexes show their layout.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct
@@ -29,7 +27,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from compression import zstd
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, Final, Literal, Protocol, TypeVar
+from typing import Annotated, Final, Literal, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -47,7 +45,6 @@ from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB, MiB
 from curve_storage.wire.snapshots import PIECE_SIZE
 
-T = TypeVar("T")
 PIECE_BYTES: Final = PIECE_SIZE
 """The size of a volume's pieces. A changed block causes the upload of one whole piece."""
 MAX_PIECE_BYTES: Final = MiB
@@ -218,10 +215,7 @@ class _HasSize(Protocol):
     def size(self) -> int: ...
 
 
-P = TypeVar("P", bound=_HasSize)
-
-
-def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]]:
+def in_batches[P: _HasSize](pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]]:
     """Yield the pieces in lists of at most `limit` bytes, which are transferred together."""
     batch: list[P] = []
     size = 0
@@ -500,7 +494,7 @@ def _unseal_sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tu
         start = end
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Decode MessagePack from the store. Raise Corruption or NewerVersion unless it is a valid `kind`."""
     try:
         return msgspec.msgpack.decode(data, type=kind)

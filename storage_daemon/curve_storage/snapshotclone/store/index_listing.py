@@ -10,8 +10,6 @@ listing is reused. With 5,000 backups, for example:
 With fewer than 1,000 backups both periods are zero, so every caller waits for a listing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final

@@ -6,8 +6,6 @@ The *index* is the object that makes a backup complete. Every known backup is in
 `refusals`. To change its state, a method first calls `invalidate`, which returns it to `_unread`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from itertools import chain

@@ -10,8 +10,6 @@ To *seal* an object is to encrypt and authenticate it. The etcd snapshot contain
 and file systems, which are themselves encrypted with *master keys* from the keyring. A restore needs those too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

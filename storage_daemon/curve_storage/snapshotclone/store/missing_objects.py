@@ -5,16 +5,13 @@ application an I/O error or, in a partial restore, replace intact data with zero
 if that answer persists, and if a listing, which must succeed, lacks the object too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_storage.errors import NotFound, Unavailable
 
-T = TypeVar("T")
 MISSING_SECONDS: Final = 30.0
 """For how long an object that should exist is requested before it counts as missing."""
 LISTED_SECONDS: Final = 900.0
@@ -47,7 +44,7 @@ class MissingObjects:
             del self._since[next(iter(self._since))]
         return now - self._since.setdefault(name, now)
 
-    async def read(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def read[T](self, name: str, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request for an object until it is found. Raise NotFound if it is missing, or Unavailable."""
         while True:
             try:

@@ -6,8 +6,6 @@ decides whether a page ends after it. The *identity* of a piece or page changes 
 A page's *key* lets the next backup find the corresponding page of this one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from typing import Final

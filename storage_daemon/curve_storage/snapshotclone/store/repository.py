@@ -21,8 +21,6 @@ is stored once, in `pack-` objects. Pages and the metadata of files are stored t
 A `Sealer` encrypts and authenticates an object with the keyring.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -31,7 +29,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -58,7 +56,6 @@ from curve_storage.snapshotclone.store.missing_objects import MISSING_SECONDS, M
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import KiB
 
-T = TypeVar("T")
 PREFIX: Final = "volume-backups"
 """The directory below the configured location that holds all objects."""
 UNREADABLE: Final = (Corruption, NewerVersion, WrongKey)
@@ -318,7 +315,7 @@ class Repository:
             # A full store must still allow deletions.
             try:
                 return await self.write_sealed(format.series_of(backup_id), _notice_name(backup_id), b"")
-            except (NoSpace, InvalidArgument):
+            except NoSpace, InvalidArgument:
                 return
             except Unavailable:
                 await asyncio.sleep(pause)
@@ -572,7 +569,7 @@ class Repository:
                 fault = "does not return the requested range of an object"
             else:
                 return None
-        except (NotFound, Corruption):
+        except NotFound, Corruption:
             fault = "does not return an object that it has just stored"
         finally:
             with suppress(CurveError):
@@ -615,7 +612,7 @@ class Repository:
             await self._limited(self._store.prepare())
             self._prepared = True
 
-    async def _limited(self, request: Awaitable[T]) -> T:
+    async def _limited[T](self, request: Awaitable[T]) -> T:
         return await within(self._timeout, request, self.where)
 
     def _named(self, error: Corruption, name: str) -> Corruption:
@@ -684,7 +681,7 @@ async def list_directory(store: DirectoryListingStore, directory: str, timeout: 
     return found
 
 
-async def within(seconds: float, request: Awaitable[T], where: str) -> T:
+async def within[T](seconds: float, request: Awaitable[T], where: str) -> T:
     """Return the result of a request to the store at `where`, or raise Unavailable after `seconds`."""
     try:
         async with asyncio.timeout(seconds):

@@ -12,20 +12,17 @@ The next backup finds a stored piece by the lookup value of its own piece's iden
 it shares the stored piece instead of reading the source. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from curve_storage.snapshotclone.store.format import Content
 
-T = TypeVar("T")
 _LOOKUP_BYTES: Final = 8
 _PROOF_BYTES: Final = 16
 
 
-class SourcePiece(NamedTuple, Generic[T]):
+class SourcePiece[T](NamedTuple):
     """A piece of a snapshot that has not been read yet.
 
     Attributes:
@@ -46,7 +43,7 @@ class DamagedContent(NamedTuple):
     lost: bytes
 
 
-class SourcePage(NamedTuple, Generic[T]):
+class SourcePage[T](NamedTuple):
     """A group of consecutive pieces of the snapshot that is being backed up, before they are read.
 
     Two pages have the same `identity` only if all their pieces are equal, so an unchanged page need not be read.

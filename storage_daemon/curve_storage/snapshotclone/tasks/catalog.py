@@ -10,8 +10,6 @@ backup's state, whatever the store lists. A backup that has vanished from the st
 For that of another cluster, this needs the report that it has left in the store (see `missing_backups`).
 """
 
-from __future__ import annotations
-
 import heapq
 import sys
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ volumes are still being filled. The copying is done by a *task*, which has a rec
 process executes it. To *redirect* a task is to interrupt it, change its record and continue from there.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from curve_storage.client.backups import STAGING_DIRECTORY
@@ -45,7 +43,7 @@ class InstantRestores:
             if has_volume and task.volume_id == await find_volume_id(self._context, path):
                 try:
                     await self._context.holds.read_index(Restore.of(task))
-                except (NotFound, Corruption):
+                except NotFound, Corruption:
                     # Without its index the whole backup is lost, and all the rest of the volume would become zeros.
                     # That takes a flag of its own, because an earlier `partial` did not agree to a loss of this size.
                     return await self._runner.redirect(task.id, partial=True, without_index=True)

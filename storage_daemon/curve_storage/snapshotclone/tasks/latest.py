@@ -6,8 +6,6 @@ a verification has found damaged are selected too. A series of 500 healthy backu
 yields two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Hashable, Iterator, Mapping
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ directory. `source.sn` is the number of its snapshot, or 0 while the task has ye
 requests through the REST interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import uuid

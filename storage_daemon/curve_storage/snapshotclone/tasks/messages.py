@@ -1,7 +1,5 @@
 """Convert tasks and the descriptions of backups to the messages of backups.proto."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import asdict

@@ -11,8 +11,6 @@ namespace that is over its limit therefore still gets one backup of each PVC a d
   existing PVC, or its newest intact one. A schedule with the default retention has deleted it long before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ volume or directory that the task has created, and is 0 until that exists. This 
 An *instant* restore makes its volume usable before it has copied the data. A *partial* one writes zeros for lost data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from curve_storage.errors import (

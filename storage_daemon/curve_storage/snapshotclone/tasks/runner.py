@@ -15,8 +15,6 @@ example, create a snapshot. The record of an ended task is therefore kept for a 
 the record expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ deletes its own snapshots, which are those of backups, copies and replications, 
 module has the thresholds and measurements for that: first for volumes, and then for quota directories.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ A *task* is a backup, restore or copy by the snapshotclone service. Its `TermCon
 instance is the active one.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

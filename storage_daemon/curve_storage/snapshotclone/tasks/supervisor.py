@@ -15,8 +15,6 @@ task, which is stopped in these cases:
   *at risk*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence

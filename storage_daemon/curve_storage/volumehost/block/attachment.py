@@ -19,8 +19,6 @@ data process can be started for it any more, and the inherited `_failure` then s
 system on the device has become read-only or has shut down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence
@@ -454,7 +452,7 @@ class Attachment(SupervisedProcess):
                 await self._loop_detacher.detach(
                     device, busy_timeout=busy_timeout, deadline=PROBE_TIMEOUT, where=self.path
                 )
-        except (InUse, Unavailable):
+        except InUse, Unavailable:
             if not force:
                 raise
             return False

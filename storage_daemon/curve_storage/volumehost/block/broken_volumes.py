@@ -7,8 +7,6 @@ device is lost. `Attachment.check_filesystem` looks for the first case, the atta
 both appear in `Attachment.broken_reason`. A report does not wait for the checks, and uses their latest results.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

@@ -4,8 +4,6 @@ The MDS cannot call nodes, so the volume host keeps a long poll open. The MDS wa
 snapshot without one is still crash-consistent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -10,8 +10,6 @@ Neither heals while the file system stays mounted. How they show depends on the 
 A file system that is mounted read-only on purpose shows none of these signs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence
@@ -63,7 +61,7 @@ class FilesystemCheck:
             # that is still mounted in another namespace would return in the same state.
             elif self.problem and not any((device.sys / "fs").glob(f"*/{device.path.name}")):
                 self.problem = ""
-        except (CurveError, OSError):
+        except CurveError, OSError:
             return
 
     async def _find_problem(self, device: loop.LoopDevice, mount: Mount) -> str:

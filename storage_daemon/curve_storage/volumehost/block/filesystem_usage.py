@@ -1,7 +1,5 @@
 """Measure how full the file system on a volume is, without ever waiting for its device."""
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Detach a loop device with a timeout, because the kernel blocks the call while the device's I/O is stalled."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
 

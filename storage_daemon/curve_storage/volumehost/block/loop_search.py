@@ -8,8 +8,6 @@ There are two ways to find the device. `find_recorded_device` compares the recor
 because a path alone is ambiguous across mount namespaces, and that query blocks if the FUSE mount does not answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -8,8 +8,6 @@ nothing uses it. One that is not served is *lost*. The keeper's descriptor keeps
 FUSE connection is *aborted*, which makes the kernel fail them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container
 from pathlib import Path

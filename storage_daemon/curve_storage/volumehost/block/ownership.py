@@ -3,8 +3,6 @@
 A *shared* volume is a block volume that is attached to several nodes. Only one of them, its *owner*, can write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -4,8 +4,6 @@ See `fs.client.cache.retained`. A new mount may take such a cache at any moment 
 deleted only by their path in the directory of retained caches, never through an open directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

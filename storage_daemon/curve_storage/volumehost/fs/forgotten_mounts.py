@@ -7,8 +7,6 @@ is released, the maintenance worker ends its sessions, which frees its locks and
 No writes are lost by this: whatever such a mount had not sent was in its directory, which is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

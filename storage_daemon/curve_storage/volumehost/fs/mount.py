@@ -17,8 +17,6 @@ A mount ends in one of three ways:
 In the last two cases the mount is still registered at the MDS, and `fs.registry` releases it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -238,7 +236,7 @@ class FileMount(SupervisedProcess):
         """Remove the mount. If a step fails or times out, raise its error and finish in the background."""
         try:
             await self._tear_down()
-        except (CurveError, OSError):
+        except CurveError, OSError:
             self._supervision = asyncio.create_task(self._tear_down_until_done())
             raise
 

@@ -6,8 +6,6 @@ sockets `control.<generation>`, `process.log`, and the files that the data proce
 The marker `mounts/<id>.unreleased` exists from the removal of a mount until the MDS has released it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

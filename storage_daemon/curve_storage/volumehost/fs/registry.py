@@ -9,8 +9,6 @@ the registry does that in the background. The removed mount leaves an empty file
 records that duty across restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Asynchronous clients for the keeper's socket and for the control sockets of data processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The form in which a data process or a helper process passes an error to the volume host."""
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.errors import CurveError, Internal, all_errors

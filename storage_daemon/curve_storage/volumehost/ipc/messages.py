@@ -10,10 +10,8 @@ The structs are converted to dictionaries, which `packet` sends. msgspec's own J
 rejects the strings that stand for file names which are not UTF-8.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
-from typing import Any, Generic, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -116,13 +114,10 @@ class SizeReply(msgspec.Struct):
     size: int
 
 
-ReplyT = TypeVar("ReplyT", bound=msgspec.Struct)
-
-
 # ---- Operations
 
 
-class BaseOperation(msgspec.Struct, Generic[ReplyT], tag_field="op"):
+class BaseOperation[ReplyT: msgspec.Struct](msgspec.Struct, tag_field="op"):
     """The base class of all operations. The type argument is the operation's reply type."""
 
 
@@ -205,7 +200,9 @@ def decode_operation(message: dict[str, Any]) -> Operation:
     return operation
 
 
-def decode_reply(operation: BaseOperation[ReplyT], message: dict[str, Any], *, where: str) -> ReplyT:
+def decode_reply[ReplyT: msgspec.Struct](
+    operation: BaseOperation[ReplyT], message: dict[str, Any], *, where: str
+) -> ReplyT:
     """Return the reply to an operation. Raises NewerVersion if a known field has an unknown form."""
     try:
         reply: ReplyT = msgspec.convert(message, _REPLY_TYPES[type(operation)])

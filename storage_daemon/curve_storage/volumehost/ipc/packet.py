@@ -4,8 +4,6 @@ Each SOCK_SEQPACKET packet holds one JSON object, and may carry file descriptors
 standard library, because the keeper imports it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The control socket on which a data process answers requests from the volume host (see `messages`)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -79,7 +77,7 @@ class ControlServer:
             received = packet.receive(connection)
         except BlockingIOError:
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             received = None
         if received is None:
             self._loop.remove_reader(connection.fileno())

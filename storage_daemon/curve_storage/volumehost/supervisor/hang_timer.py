@@ -4,8 +4,6 @@ A process that is merely starved of CPU time must not be replaced: its successor
 load its code first.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.clock import Clock
@@ -18,7 +16,7 @@ def _read_scheduler_stats(pid: int) -> tuple[bool, float, float]:
         # The state is the first field after the process's name, which is in parentheses.
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     # The process has exited, or the kernel does not provide scheduler statistics.
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False, 0.0, 0.0
     return state == "R" and ran > 0, ran / 1e9, waited / 1e9
 

@@ -8,8 +8,6 @@ CPU, because the replacement of a starved process would be starved too. A reques
 before the process counts as hung and is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -34,7 +32,6 @@ from curve_storage.volumehost.ipc.messages import (
     BaseOperation,
     GetDescriptor,
     Ping,
-    ReplyT,
     Report,
     Stop,
     WaitReady,
@@ -196,7 +193,7 @@ class DataProcess:
             return "ended"
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
-    async def call(self, operation: BaseOperation[ReplyT], *, timeout: float) -> ReplyT:
+    async def call[ReplyT: msgspec.Struct](self, operation: BaseOperation[ReplyT], *, timeout: float) -> ReplyT:
         """Send a control request and return the reply.
 
         Raises:
@@ -330,7 +327,7 @@ class DataProcess:
             await asyncio.wait([self.exited], timeout=10.0)
 
 
-async def _call(control: Path, operation: BaseOperation[ReplyT], timeout: float) -> ReplyT:
+async def _call[ReplyT: msgspec.Struct](control: Path, operation: BaseOperation[ReplyT], timeout: float) -> ReplyT:
     message, descriptors = await request(control, msgspec.to_builtins(operation), timeout=timeout)
     for descriptor in descriptors:
         os.close(descriptor)
@@ -391,7 +388,7 @@ async def _kill_unresponsive(control: Path, clock: Clock) -> None:
         return
     try:
         process = DataProcess(pid, control, clock)
-    except (ProcessLookupError, OSError):
+    except ProcessLookupError, OSError:
         return
     _log.error("killing a data process that does not answer on its control socket", pid=pid)
     await process.wait_or_kill(0.0)

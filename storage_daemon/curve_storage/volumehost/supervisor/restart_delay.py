@@ -1,7 +1,5 @@
 """Decide how long to wait before a data process is started again, so that a crash loop slows down."""
 
-from __future__ import annotations
-
 from curve_storage.aio.backoff import Backoff
 from curve_storage.clock import Clock
 

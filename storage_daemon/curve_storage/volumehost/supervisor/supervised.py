@@ -21,8 +21,6 @@ A `Report` is a data process's status. Its `stage` (`WorkerStage`) says whether 
 system, on standby, serving or stopping. `oldest` is the age of its oldest request in progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ volume host.
 A *takeover* is the start of a new data process in place of one that has died. The I/O of applications waits meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -168,7 +166,7 @@ def await_arguments(descriptor: int) -> list[str] | None:
     connection = socket.socket(fileno=descriptor)
     try:
         received = packet.receive(connection)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     finally:
         connection.close()

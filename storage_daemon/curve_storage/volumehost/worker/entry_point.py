@@ -1,7 +1,5 @@
 """The command line and the start of the process that all data processes share."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -22,8 +22,6 @@ A process ends in one of these ways, all of which set `_finished`:
 - The kernel ends the FUSE connection, or an orphan stops waiting.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import errno

@@ -5,8 +5,6 @@ process must therefore not depend on reclaim itself. It locks its memory, marks 
 (PR_SET_IO_FLUSHER) and exempts itself from the OOM killer.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

@@ -12,8 +12,6 @@ such as a wait for a lock, can be older than that window, so a second file lists
 because the kernel ignores a reply to an ID that it does not know.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from pathlib import Path

@@ -7,8 +7,6 @@ serving for as long as it is needed and useful (`ShutdownTimer`). Its exit then 
 the remaining requests. Synced data is safe in any case, because a write is acknowledged only once it is replicated.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

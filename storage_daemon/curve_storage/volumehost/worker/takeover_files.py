@@ -7,8 +7,6 @@
 An error of the disk costs only those requests. It must not stop the process, so it is logged and not raised.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Test the NBD server with standard clients: nbdinfo, nbdcopy, qemu-img, qemu-io and fio."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

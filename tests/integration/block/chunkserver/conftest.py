@@ -1,7 +1,5 @@
 """Fixtures that run real chunkserver processes under a fake MDS that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

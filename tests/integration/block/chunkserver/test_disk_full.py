@@ -1,7 +1,5 @@
 """Test how a chunkserver behaves when its disk fills up, and that it recovers when space is freed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test write errors on a real file system: syncs must report them, and cached data must not be trusted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Test chunkserver processes: replicated I/O, crashes, corruption, membership changes and disk identity."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests for the space that pools take on real ext4, which must stay away from the kubelet's eviction thresholds."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Test external payloads on a file system that lacks fallocate(2), for which the C library has an unsafe substitute."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the error about a loop device on which other devices are stacked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

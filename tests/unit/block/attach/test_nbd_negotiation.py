@@ -1,7 +1,5 @@
 """The NBD handshake byte by byte, without sockets."""
 
-from __future__ import annotations
-
 from struct import Struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the FUSE file system that exposes a volume as a single file, using an in-memory device."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

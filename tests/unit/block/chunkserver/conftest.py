@@ -1,7 +1,5 @@
 """In-process chunkserver components: a chunk pool without its thread, an inline executor and a fake Raft host."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

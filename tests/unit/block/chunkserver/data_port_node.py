@@ -1,7 +1,5 @@
 """A chunkserver's data port over real connections, and the requests that tests send to it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Three in-process replicas of one copyset. Replica 1 is the one under test."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Awaitable, Callable

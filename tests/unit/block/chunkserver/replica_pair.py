@@ -1,7 +1,5 @@
 """Helpers that apply commands to two replicas and transfer a Raft snapshot between them."""
 
-from __future__ import annotations
-
 from curve_storage.consensus.api import SnapshotPiece
 from tests.unit.block.chunkserver.single_replica import Replica
 

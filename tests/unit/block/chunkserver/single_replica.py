@@ -1,7 +1,5 @@
 """A standalone copyset replica that applies commands directly, without Raft."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

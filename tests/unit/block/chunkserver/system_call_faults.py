@@ -3,8 +3,6 @@
 Compiled modules call each other directly, so replacing one of their functions has no effect in the compiled build.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

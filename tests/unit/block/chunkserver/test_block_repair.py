@@ -1,7 +1,5 @@
 """Tests for repairing corrupt blocks from an up-to-date replica, on read and during scrub."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

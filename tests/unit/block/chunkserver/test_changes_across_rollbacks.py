@@ -1,7 +1,5 @@
 """What the layer table says has changed, compared with the real contents after rollbacks, merges and flattening."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Sequence

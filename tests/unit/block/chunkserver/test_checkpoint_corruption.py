@@ -1,7 +1,5 @@
 """Tests for detecting corruption in a replica's checkpoint file."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.block.chunkserver.copyset import checkpoint

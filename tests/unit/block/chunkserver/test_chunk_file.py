@@ -1,7 +1,5 @@
 """Tests for the chunk file format. No single fault may silently turn data into zeros."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from pathlib import Path

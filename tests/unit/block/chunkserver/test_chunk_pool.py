@@ -1,7 +1,5 @@
 """Tests for the pool of preallocated chunk files: formatting, crash recovery and exhaustion."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

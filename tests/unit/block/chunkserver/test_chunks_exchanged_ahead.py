@@ -1,7 +1,5 @@
 """Tests for replacing chunks early, before a Raft snapshot is complete, when the disk is full."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

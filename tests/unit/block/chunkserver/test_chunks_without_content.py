@@ -3,8 +3,6 @@
 Such chunks are refilled later and must never overwrite a complete copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

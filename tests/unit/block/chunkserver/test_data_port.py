@@ -1,7 +1,5 @@
 """Tests for the data port over real connections: authorization, leadership, fencing and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests for vectored requests, which carry several reads or writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

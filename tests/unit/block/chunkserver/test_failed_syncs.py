@@ -1,7 +1,5 @@
 """Tests for syncs that fail or cannot run. The kernel reports a failure only once, so none may go unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

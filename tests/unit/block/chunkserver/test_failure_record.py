@@ -1,7 +1,5 @@
 """Tests for reporting a disk failure to the MDS before exit and remembering it across a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

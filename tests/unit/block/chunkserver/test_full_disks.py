@@ -1,7 +1,5 @@
 """Tests for a copyset that runs out of space: new writes are rejected and acknowledged writes are kept."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

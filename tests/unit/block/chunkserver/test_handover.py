@@ -1,7 +1,5 @@
 """Tests for transferring leadership when clients cannot reach a copyset's leader."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 from typing import Any

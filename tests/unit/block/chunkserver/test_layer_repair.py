@@ -1,7 +1,5 @@
 """Layer files stay intact when they are repaired, scrubbed, copied, or left to the other replicas of a full disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

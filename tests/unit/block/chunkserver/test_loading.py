@@ -1,7 +1,5 @@
 """Test that a chunkserver with a full disk keeps its event loop running while it loads its replicas."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that files written by a newer version are neither treated as corrupt nor deleted."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for the limit of open chunk files, and for opening and reading them without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

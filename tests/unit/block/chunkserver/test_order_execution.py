@@ -1,7 +1,5 @@
 """Tests for heartbeat reports and for executing MDS orders, over a real gRPC connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

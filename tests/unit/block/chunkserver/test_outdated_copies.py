@@ -1,7 +1,5 @@
 """Tests that a block which goes bad is never repaired with the older contents of a lagging replica."""
 
-from __future__ import annotations
-
 import os
 import random
 from contextlib import suppress

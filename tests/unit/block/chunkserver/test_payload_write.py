@@ -1,7 +1,5 @@
 """Test the write of an external payload on a real file system, with and without direct I/O."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """The tags with which backups recognize the unchanged pieces of a chunk."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Test the file that stores the size of a pool of chunk files."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the division of a disk among several processes, and for the pages that combine theirs."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence

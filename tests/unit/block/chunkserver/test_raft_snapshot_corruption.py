@@ -1,7 +1,5 @@
 """Tests that a snapshot from a replica with a corrupt block never destroys a good copy of that block."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for incremental Raft snapshots, which send a lagging member only the data that changed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

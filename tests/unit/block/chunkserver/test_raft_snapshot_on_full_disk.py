@@ -1,7 +1,5 @@
 """Tests for ENOSPC during snapshot installation. Once a snapshot is `ready`, the old state must not be used."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for transferring a Raft snapshot under concurrent writes and installing it atomically."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the files of deleted chunks are recycled by the pool's worker, off the event loop."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for the cost of a scrub round on an idle chunkserver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for starting on a completely full file system, where even small files and renames fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

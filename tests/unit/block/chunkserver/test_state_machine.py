@@ -1,7 +1,5 @@
 """The copyset's state machine: commands, checkpoints, crashes at any moment on a disk that loses unsynced writes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Snapshots and clones through a chunkserver's data port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests for what a checkpoint writes to chunk files, and for the pace at which it syncs them."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

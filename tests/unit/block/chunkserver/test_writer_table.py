@@ -1,7 +1,5 @@
 """Tests for write deduplication and fencing, including a comparison with a reference model."""
 
-from __future__ import annotations
-
 import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Provides the fake cluster fixture for block client tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest_asyncio

@@ -3,8 +3,6 @@
 To inject faults, set `cluster.script`. It is called with (node, kind, meta) and returns a `Fault`, an error or None.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests for `BlockVolume` against a fake cluster with injected faults."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Test the cipher of volumes against the standard."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for leader routing of requests to services other than chunkservers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

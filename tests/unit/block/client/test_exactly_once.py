@@ -4,8 +4,6 @@ An attempt can be delayed, rejected, lost in a leader change, or committed after
 duplicated, because a channel sends each request once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import settings

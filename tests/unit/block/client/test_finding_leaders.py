@@ -1,7 +1,5 @@
 """Tests for leader discovery and failover in `BlockVolume`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

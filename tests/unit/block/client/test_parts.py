@@ -1,7 +1,5 @@
 """The client's pure parts: sequence numbers, ordering, throttle, health, retries, splitting, configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test which reads a read index covers, and when a nearby chunkserver is avoided."""
 
-from __future__ import annotations
-
 from curve_storage.block.client.read_index import ReadIndex
 from curve_storage.block.client.replica_speed import MIN_AVOID_SECONDS, SLOW_READS_BEFORE_AVOIDING, ReplicaSpeed
 from curve_storage.units import BLOCK_SIZE, MiB

@@ -1,7 +1,5 @@
 """Tests that the segment cache packs segments losslessly and stays small for large volumes."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests for batching small reads and writes, and for retrying them individually when a batch fails."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Tests that the chaos checkers detect failures, and for the retrying NBD client and the fault-injecting disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

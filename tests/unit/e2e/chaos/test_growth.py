@@ -1,7 +1,5 @@
 """The chaos test tells a daemon that leaks from one that warms up or has a peak."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the fault schedule is reproducible, covers every fault kind and never hits two replicas at once."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for choosing which processes get CPU priority during the lifecycle test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

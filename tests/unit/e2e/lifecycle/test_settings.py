@@ -1,7 +1,5 @@
 """Tests that the lifecycle test changes every setting that restarts daemons."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 from e2e.lifecycle import settings

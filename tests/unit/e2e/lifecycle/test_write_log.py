@@ -1,7 +1,5 @@
 """Tests that the lifecycle test's checker detects lost writes and stalls."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for translating `kubectl get` commands into requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from testkit.testcluster.kubernetes.api_reader import path_for

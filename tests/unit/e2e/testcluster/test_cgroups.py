@@ -1,7 +1,5 @@
 """Tests for the test cluster's use of cgroup v1 and v2, on directories that imitate the cgroup file systems."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

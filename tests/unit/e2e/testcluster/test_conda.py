@@ -1,7 +1,5 @@
 """Tests for the installation of conda packages, from a channel that a local HTTP server provides."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

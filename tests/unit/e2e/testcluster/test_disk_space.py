@@ -1,7 +1,5 @@
 """Tests for the free space preflight check and the kubelet's eviction thresholds."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

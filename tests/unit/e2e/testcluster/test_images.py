@@ -1,7 +1,5 @@
 """Tests for the test cluster's images: the OCI archive writer, cache keys and build configuration."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

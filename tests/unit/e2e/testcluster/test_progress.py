@@ -1,7 +1,5 @@
 """Tests for progress reports, for waiting while pods make progress, and for the report after a failure."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Callable

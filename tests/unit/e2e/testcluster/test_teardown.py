@@ -1,7 +1,5 @@
 """Tests for identifying the test cluster's namespaces, cgroups and loop devices, and for its state file."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

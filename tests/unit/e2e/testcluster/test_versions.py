@@ -1,7 +1,5 @@
 """Test that the test cluster runs the versions that the charts install or accept."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

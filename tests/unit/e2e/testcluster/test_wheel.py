@@ -1,7 +1,5 @@
 """Tests that the compiled wheel is rebuilt only when its sources change."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

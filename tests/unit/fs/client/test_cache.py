@@ -1,7 +1,5 @@
 """Test the node's disk cache, readahead and background uploads."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import mmap

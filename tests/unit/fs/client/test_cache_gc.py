@@ -1,7 +1,5 @@
 """Test the cache that an unmounted mount leaves behind: its reuse, validation and eviction."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Test how a mount determines the credentials of the process that has made a request."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Test that one mount at a time gets the locks of SQLite in WAL mode and of LMDB, and that other locks are shared."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

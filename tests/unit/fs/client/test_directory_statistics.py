@@ -1,7 +1,5 @@
 """Tests for the statistics that a mount keeps for each quota directory."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the `CURVEFS` dump format, as specified by the upstream design document on metadata persistence."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.errors import Corruption, NewerVersion

@@ -1,7 +1,5 @@
 """Test the cipher of file contents, and the encrypted files on a node's disk."""
 
-from __future__ import annotations
-
 import hmac
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that some process keeps answering FUSE requests when a mount's live upgrade does not complete."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Test what a mount reports about holes, and how it admits writes into preallocated space."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Any

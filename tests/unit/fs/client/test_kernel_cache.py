@@ -1,7 +1,5 @@
 """The timeouts and invalidations of the kernel's cache, in cases that are hard to produce with a real kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Test write-behind with the real client and metadata logic, over a link that the test can pause or cut."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -240,7 +238,7 @@ async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, wo
         assert raised.value.errno == errno.ENOSPC
 
     places = await one.busy_in(b"a", tree), await other.busy_in(b"b", tree)
-    await asyncio.gather(*map(fill, (one, other), places))
+    await asyncio.gather(*map(fill, (one, other), places, strict=True))
     assert (await one.behind.query(tree, GetUsage(tree))).usage.files == 300
 
 

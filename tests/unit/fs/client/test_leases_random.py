@@ -1,7 +1,5 @@
 """Test write-behind with random changes: results match synchronous mode, and crashes leave consistent metadata."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

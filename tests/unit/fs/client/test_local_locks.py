@@ -1,7 +1,5 @@
 """Test that locks which a mount grants by itself behave like those of the metaservers."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

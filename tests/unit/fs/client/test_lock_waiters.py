@@ -1,7 +1,5 @@
 """Test that blocking lock requests are served in order, cost nothing while they wait, and always have an exit."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncIterator

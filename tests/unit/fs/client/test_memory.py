@@ -1,7 +1,5 @@
 """Test that a mount frees what it keeps in memory for data and files that nobody uses any more."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

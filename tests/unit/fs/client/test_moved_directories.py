@@ -1,7 +1,5 @@
 """Test the lookups with which a mount follows directories that another mount has moved."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import subprocess

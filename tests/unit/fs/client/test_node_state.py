@@ -1,7 +1,5 @@
 """Test that the state in a mount's directory stays valid wherever its data process is killed."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

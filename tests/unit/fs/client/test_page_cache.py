@@ -1,7 +1,5 @@
 """When the kernel keeps its pages of a file, when it must drop them, and who waits for that."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

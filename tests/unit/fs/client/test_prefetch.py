@@ -1,7 +1,5 @@
 """Test that a mount stops prefetching small files if the application does not read them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A file's data is stored before a rename or a link gives it a new name."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Test races in a mount between locks, releases, reads, other mounts and crashes of the data process."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

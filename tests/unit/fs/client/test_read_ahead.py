@@ -1,7 +1,5 @@
 """Test how much a mount downloads for common patterns of reads, and how early."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Test read leases with the real client and metadata logic, over a link that the test can pause or cut."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

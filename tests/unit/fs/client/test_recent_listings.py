@@ -1,7 +1,5 @@
 """Test that repeated listings and lookups of missing names need no query, and are never stale."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

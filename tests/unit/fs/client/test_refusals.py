@@ -1,7 +1,5 @@
 """Test that writes fail on a full quota, and that dropped writes are reported by fsync and never reappear."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

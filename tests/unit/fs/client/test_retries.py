@@ -3,8 +3,6 @@
 The file system has one file, named "file". Two mounts use it, so that one can see what the other has committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

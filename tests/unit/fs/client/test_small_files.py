@@ -1,7 +1,5 @@
 """Test that closing a small file under a lease journals its data instead of waiting for the object store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

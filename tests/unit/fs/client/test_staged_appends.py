@@ -1,7 +1,5 @@
 """A sole writer's appends are committed in batches, each exactly once, and overwrite nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

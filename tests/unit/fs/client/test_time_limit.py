@@ -1,7 +1,5 @@
 """Test the staged writes of a running mount that missed heartbeats for longer than its time limit."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

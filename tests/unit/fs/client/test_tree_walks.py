@@ -1,7 +1,5 @@
 """Test that programs which change or remove whole trees need few commands, and lease little that others use."""
 
-from __future__ import annotations
-
 import random
 import stat
 from collections.abc import Callable

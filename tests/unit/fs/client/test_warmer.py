@@ -1,7 +1,5 @@
 """Test how a data process serves warm-up requests, and what `curve fs warmup` concludes from the replies."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A write is staged only under the file's delegation, which every other mount must recall before it uses the file."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

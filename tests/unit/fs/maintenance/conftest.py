@@ -1,7 +1,5 @@
 """A maintenance session on the in-process file system of the `world` fixture."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import AsyncMock

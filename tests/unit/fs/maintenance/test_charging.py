@@ -1,7 +1,5 @@
 """Test to whom the space of files, snapshots and clones is charged, and the limits on it."""
 
-from __future__ import annotations
-
 import errno
 import random
 import stat

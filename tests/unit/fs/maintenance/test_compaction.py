@@ -1,7 +1,5 @@
 """Tests for compaction, with the real client, metadata rules and compactor."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any

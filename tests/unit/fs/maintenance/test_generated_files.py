@@ -1,7 +1,5 @@
 """The files that the benchmark `many_files` generates are a valid file system."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from curve_storage.fs.admin import fsck

@@ -1,7 +1,5 @@
 """Tests for the collection of orphaned objects."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

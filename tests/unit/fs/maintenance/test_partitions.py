@@ -1,7 +1,5 @@
 """Tests for a file system whose quota directories are in several partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Test snapshots, restores and clones against the real metadata rules, garbage collector and compactor."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """Tests for write budgets, inline writes and early garbage collection."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Test a file system with several stores: placement, drains, tiering, checks and collection."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests for keeping, restoring and purging deleted files and quota directories."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """Helpers that build, change and describe quota directories in the in-process file system."""
 
-from __future__ import annotations
-
 import os
 import stat
 from typing import Any

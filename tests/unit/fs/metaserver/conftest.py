@@ -1,7 +1,5 @@
 """Fixtures for a metaserver replica with its real storage engine, to which tests apply commands directly."""
 
-from __future__ import annotations
-
 import itertools
 import stat
 from collections.abc import Iterator

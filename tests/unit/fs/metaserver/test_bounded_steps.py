@@ -1,7 +1,5 @@
 """Test that the work of one step of a metaserver does not grow with the number of files, slices or sessions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test for which mounts the leader delays the reply to a change, and for how long."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import stat

@@ -1,7 +1,5 @@
 """Test the consistency check against injected damage, and the export and import of partitions."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

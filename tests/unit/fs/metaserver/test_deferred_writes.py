@@ -1,7 +1,5 @@
 """Compare changes that are buffered in memory with an engine that has stored them."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

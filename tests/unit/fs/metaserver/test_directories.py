@@ -1,7 +1,5 @@
 """Test checks that the kernel normally makes itself, but misses when another mount has changed the names."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import Any

@@ -1,7 +1,5 @@
 """Test that one mount at a time has exclusive access to a directory."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

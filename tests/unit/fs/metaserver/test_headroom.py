@@ -1,7 +1,5 @@
 """Tests that metadata does not bring a node's own disk near the kubelet's eviction thresholds."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Test the options with which the metaserver opens its database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache

@@ -1,7 +1,5 @@
 """Test how fallocate(2) is charged to the quotas."""
 
-from __future__ import annotations
-
 import errno
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Test the accounting and limits of quota directories."""
 
-from __future__ import annotations
-
 import errno
 import stat
 import struct

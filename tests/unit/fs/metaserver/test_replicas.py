@@ -1,7 +1,5 @@
 """Test a metaserver replica on disk: crashes, Raft snapshots, corruption, newer formats and malformed commands."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Every file system request declares its own traits, and the metaserver acts on them."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import pkgutil

@@ -1,7 +1,5 @@
 """Test exactly-once execution of commands, and the expiry of a session's locks."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import Any

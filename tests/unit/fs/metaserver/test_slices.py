@@ -1,7 +1,5 @@
 """Test file slices against a byte-level model, and the garbage collection of their objects."""
 
-from __future__ import annotations
-
 import errno
 import random
 from typing import Any

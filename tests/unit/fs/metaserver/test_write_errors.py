@@ -1,7 +1,5 @@
 """Test the index of the files whose writes were dropped."""
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.fs.metadata import keys

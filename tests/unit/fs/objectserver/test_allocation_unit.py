@@ -1,7 +1,5 @@
 """Test the allocation unit of a volume-backed store, and the check of its free map."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

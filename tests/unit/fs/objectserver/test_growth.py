@@ -1,7 +1,5 @@
 """Test when and how far the volume of an object store grows."""
 
-from __future__ import annotations
-
 import pytest
 
 from curve_storage.fs.objectserver.growth import next_size, reachable_size, reported_limit

@@ -1,7 +1,5 @@
 """Test an object server and its client over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import shutil

@@ -1,7 +1,5 @@
 """Test checking the index of a volume-backed object store, and rebuilding it from the objects' footers."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Test failover between two object servers over TCP, with an in-memory MDS and volume."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

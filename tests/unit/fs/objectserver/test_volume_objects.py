@@ -1,7 +1,5 @@
 """Test the volume-backed object store on an in-memory volume."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

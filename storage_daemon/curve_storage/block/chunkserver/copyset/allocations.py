@@ -8,8 +8,6 @@ each chunk's ordinary file. Such a set of blocks is a *mask*: an integer in whic
 block number `b`. That file lies below all layers, so snapshots and clones see the same data whenever it arrives.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from typing import Any

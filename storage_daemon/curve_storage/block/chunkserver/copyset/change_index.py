@@ -10,8 +10,6 @@ between the two writes. Tracking then restarts at the checkpoint, and members th
 snapshot.
 """
 
-from __future__ import annotations
-
 import os
 from array import array
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ It is written after the chunk files have been synced, so all effects up to its l
 files may also contain later effects, which the replay of the log from index + 1 applies again.
 """
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass, field
 from pathlib import Path

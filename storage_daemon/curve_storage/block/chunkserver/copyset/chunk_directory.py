@@ -18,8 +18,6 @@ A *bad* block of a present chunk is corrupt or absent, and must be fetched from 
 with a chunk's writes after a snapshot. It is treated like any other chunk here, under an ID of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable
@@ -73,7 +71,7 @@ def _open_ahead(path: Path, group: int, chunk: int, dropped_mask: int) -> ChunkF
     """Open a chunk file in a thread. Return None on failure, which `ChunkDirectory.get` meets again and reports."""
     try:
         return open_file(path, group, chunk, dropped_mask)
-    except (OSError, CurveError):
+    except OSError, CurveError:
         return None
 
 

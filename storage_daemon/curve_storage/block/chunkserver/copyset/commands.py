@@ -20,8 +20,6 @@ followed by:
 `layer_commands` describes the commands for snapshots, clones and the facts of volumes.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from struct import Struct

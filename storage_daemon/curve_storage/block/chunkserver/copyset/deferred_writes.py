@@ -11,8 +11,6 @@ A *checkpoint* saves a replica's state so that the Raft log before it can be dis
 that state to another member. Both must therefore carry the writes that are in no chunk file yet.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Sequence
 from pathlib import Path
@@ -81,7 +79,7 @@ class DeferredWrites:
         Equal writes do not count, because they may come from later log entries or from a Raft snapshot.
         """
         waiting = self._changes.get(chunk, [])
-        return len(waiting) == len(changes) and all(map(operator.is_, waiting, changes))
+        return len(waiting) == len(changes) and all(map(operator.is_, waiting, changes, strict=True))
 
     def add(self, chunk: int, change: ChunkChange) -> None:
         self._changes.setdefault(chunk, []).append(change)

@@ -12,8 +12,6 @@ WRITEV is a batch of writes, and a FILL writes blocks that are restored from a b
 command covers the same range, but its payload omits some blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -25,8 +25,6 @@ Later entries may overwrite or delete a payload. A replay then sets checksums th
 entries. No request is served in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Executor
@@ -131,7 +129,7 @@ class ExternalPayloads:
             if not chunks.pin_file(target.chunk):
                 return None
             write = ChunkPayloadWrite(chunks.path / chunk_file_name(target.chunk), target.offset, entry.payload)
-        except (CurveError, OSError):
+        except CurveError, OSError:
             # Applying the entry deals with a full or failed disk.
             self._release_if_unused(target.chunk)
             return None

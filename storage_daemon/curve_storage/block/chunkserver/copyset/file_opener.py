@@ -10,8 +10,6 @@ A file is identified by a number, which for a chunk's ordinary file is the chunk
 writes go to a sparse *layer* file instead. A chunk's files form its *stack*, which `LayerTable` records.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ Correctness does not depend on this wait. If it is skipped or times out, the eve
 delays all other copysets.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Executor
 from typing import Final

@@ -9,8 +9,6 @@ number, which every write carries, and with which the writer would get past the 
 Every replica times a hold from when it applies or loads the cut, so a new leader continues it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ All of these files are the chunk's *layers*. The commands have these effects:
 Any command can be repeated or arrive late, and then does nothing.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final, Protocol
 

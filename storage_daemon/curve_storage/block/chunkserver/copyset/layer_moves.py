@@ -12,8 +12,6 @@ are integers in which bit `b` stands for block `b`. Blocks move for two reasons:
 The leader reads the blocks and proposes them in a MOVE command, so that the files change alike on all replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -21,8 +21,6 @@ only the first. PRESENT reads block 2 from the second, and the rest from the fir
 form a tier, block 2 moves down, and the second layer disappears.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final, NamedTuple

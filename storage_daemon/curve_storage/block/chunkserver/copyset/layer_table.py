@@ -26,8 +26,6 @@ The table is replicated state, and performs no I/O. It translates each command i
 files, which are the same on every replica. Volumes that never had a snapshot and are not clones do not appear in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 

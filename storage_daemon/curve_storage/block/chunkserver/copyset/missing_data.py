@@ -24,8 +24,6 @@ A *bad* block is corrupt or absent, and a *missing* chunk has no file here. A *m
 integer, in which bit `b` stands for block `b`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta

@@ -1,7 +1,5 @@
 """Limit the number of chunk files that all copysets of a chunkserver have open."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final, Protocol
 

@@ -10,8 +10,6 @@ snapshot precedes that change, the piece gets the tag of the whole chunk in that
 only makes a backup read the piece. For the same reason, replicas need not have equal records.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE

@@ -1,7 +1,5 @@
 """The messages with which the sender and the receiver of a Raft snapshot agree on what can be omitted."""
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass
 
@@ -32,7 +30,7 @@ def decode_receiver_state(data: bytes) -> ReceiverState | None:
     """
     try:
         version, index, lacking = msgspec.msgpack.decode(data, type=tuple[int, int, bytes])
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return None
     return ReceiverState(index, frozenset(array("Q", lacking))) if version == _VERSION else None
 

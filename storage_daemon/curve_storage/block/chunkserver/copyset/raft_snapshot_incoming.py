@@ -4,8 +4,6 @@ The replica keeps running during the transfer. The transfer can therefore be abo
 log entries from a new leader, and the two `check_` methods detect that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 

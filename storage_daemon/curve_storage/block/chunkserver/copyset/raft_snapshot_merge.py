@@ -12,8 +12,6 @@ A chunk file consists of a header page, a table with the checksum of each block,
 entry of 0 means that the block has no checksum, so a checksum that happens to be 0 is stored as 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -17,8 +17,6 @@ which this replica had no file anyway. A skipped chunk stays *missing*, and is f
 A *deferred* write is committed, but is in no chunk file yet, because the disk had no space for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

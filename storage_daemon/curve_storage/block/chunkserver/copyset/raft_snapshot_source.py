@@ -17,8 +17,6 @@ that the chunk has not changed since. Otherwise that copy may be outdated, so th
 a peer can supply it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
@@ -200,7 +198,7 @@ class CopysetSource:
         if not self._peer_unavailable:
             try:
                 await asyncio.wait_for(self._repair_blocks(chunk_id, blocks), _REPAIR_TIMEOUT)
-            except (Unavailable, TimeoutError):
+            except Unavailable, TimeoutError:
                 self._peer_unavailable = True
 
     async def _repair_blocks(self, chunk_id: int, blocks: list[int]) -> None:

@@ -15,8 +15,6 @@ If that frees nothing either, the outcome depends on what this replica has of th
 Without the second rule, a replica that has dropped chunks for lack of space could never rejoin its group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

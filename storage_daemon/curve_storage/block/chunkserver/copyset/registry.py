@@ -4,8 +4,6 @@ The directory of a removed replica goes to the disk's *trash*, which is unrelate
 retention period, its files return to the *pool* of spare chunk files.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

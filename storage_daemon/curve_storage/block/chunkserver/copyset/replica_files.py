@@ -28,8 +28,6 @@ log, before its entry was applied. Discarded blocks look unwritten, but a replay
 that preceded the discard, and destroy such a payload. Every discard is therefore reported to `payloads`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from curve_storage.block.chunkserver.copyset import change_index

@@ -15,8 +15,6 @@ These always go to the chunk's ordinary file. Any other change of that file also
 does not overwrite it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.block.chunkserver.copyset import commands, layer_commands

@@ -24,8 +24,6 @@ must notice that. This module only keeps the values that they compare:
 been written since. `checkpoint.CopysetMeta` explains the tables.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
@@ -300,7 +298,7 @@ class Copyset(ReplicaFiles):
             await asyncio.wait_for(peers.repair(self, chunk_id, bad, wait_for_peers=False), _REPAIR_TIMEOUT)
         except DiskFailed:
             raise
-        except (CurveError, TimeoutError):
+        except CurveError, TimeoutError:
             pass
         return bool(bad)
 
@@ -441,7 +439,7 @@ class Copyset(ReplicaFiles):
             files = await self._flush_chunks(dirty)
             # The kernel reports an error only to the first sync, so the next checkpoint must not overtake this one.
             await finish_despite_cancellation(self._sync_files(files))
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self.chunks.put_back_dirty(dirty)
             raise
         self.chunks.end_sync()

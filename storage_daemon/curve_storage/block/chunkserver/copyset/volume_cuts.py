@@ -14,8 +14,6 @@ recur with other contents, so each cut also carries a random *stamp*. For exampl
 versions up to 5 have the stamp a, versions 6 to 8 have b, and version 9 is not final yet.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ the volume is attached to another node, and the generation each time that it is 
 writer numbers its requests to each copyset, and a retry keeps its number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 from itertools import islice

@@ -4,8 +4,6 @@ A bitmap takes 512 bytes, while a Python set takes up to 250 KB. A chunkserver c
 checkpoint writes them to disk. A *mask* is the same bitmap as an integer, in which bit `b` stands for block `b`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from typing import Final
 

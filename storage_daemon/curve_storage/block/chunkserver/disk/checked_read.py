@@ -5,8 +5,6 @@ then fail its checksum merely because the thread has read it before such a write
 write can have interfered: if the data came from the page cache on the event loop, or if the file has not changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

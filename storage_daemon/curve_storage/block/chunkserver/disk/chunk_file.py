@@ -24,8 +24,6 @@ it, on all replicas at once, and nothing would then prove which blocks are unwri
 Each of its sectors is valid by itself, whether it is old or new.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from array import array

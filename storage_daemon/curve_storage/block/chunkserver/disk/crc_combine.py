@@ -5,8 +5,6 @@ so for a fixed length of B it reduces to four lookup tables, one for each byte o
 zlib's `crc32_combine`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crc32c import crc32c

@@ -18,8 +18,6 @@ its own thread. The files of removed replicas wait for it in the directory `tras
 is the cluster-wide one of the same name.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

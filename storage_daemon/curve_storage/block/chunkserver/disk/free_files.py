@@ -18,8 +18,6 @@ The event loop and other threads take names from the queues without a lock, so t
 testing whether a queue is empty. All methods may raise OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -13,8 +13,6 @@ The placeholder shrinks as the WAL grows.
 All methods may raise OSError. The `check_` methods raise it with ENOSPC if there is no room.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -4,8 +4,6 @@ The *pool* is the disk's stock of preallocated chunk files, and preallocating th
 *full* once only its reserve is free, which is kept for committed writes. That does not count while it is still growing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

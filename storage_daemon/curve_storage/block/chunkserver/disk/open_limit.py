@@ -4,8 +4,6 @@ Opening a file takes a disk read, so ideally every file that is in use stays ope
 64 for each GiB. Only the process's file descriptors and its memory impose a lower limit.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from contextlib import suppress

@@ -10,8 +10,6 @@ written, or were discarded, qualify. They read as zeros until the entry is appli
 *checksum table* of the chunk file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -10,8 +10,6 @@ A file system is *shared* if other programs use it too. The pool then leaves *he
 the kubelet does not evict pods.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -58,7 +56,7 @@ def load(root: Path) -> PoolSize | None:
     try:
         # After a rollback, the file may have fields of a newer version, which this ignores.
         return msgspec.convert(mirrored_file.decode((root / _FILE).read_bytes()), PoolSize)
-    except (FileNotFoundError, ValueError, msgspec.ValidationError):
+    except FileNotFoundError, ValueError, msgspec.ValidationError:
         return None
 
 

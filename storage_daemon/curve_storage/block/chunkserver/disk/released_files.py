@@ -11,8 +11,6 @@ The queue is not persistent. After a crash the files are found again at startup,
 because their replica's checkpoint, which lists the files in use, does not include them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

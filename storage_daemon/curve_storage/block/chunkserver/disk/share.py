@@ -9,8 +9,6 @@ The processes exchange their counts through shared memory, without a lock. A cou
 delays the change of a share.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,11 +1,9 @@
 """The threads in which a chunkserver waits for its disk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_storage.block.chunkserver.disk import writeback
 from curve_storage.system.thread_pool import FixedThreadPool
@@ -13,8 +11,6 @@ from curve_storage.system.thread_pool import FixedThreadPool
 READ_THREADS: Final = 32
 """How many reads of chunk data can be at the disk at once. A thread starts only when all others are busy."""
 OPEN_THREADS: Final = 16
-
-T = TypeVar("T")
 
 
 class DiskThreads:
@@ -36,7 +32,7 @@ class DiskThreads:
         # When each read in progress began, on the event loop's clock, oldest first.
         self._began: dict[Awaitable[object], float] = {}
 
-    async def track_read(self, read: Awaitable[T]) -> T:
+    async def track_read[T](self, read: Awaitable[T]) -> T:
         """Await a read. A hung disk returns no error, so only `longest_read_seconds` reveals it."""
         self._began[read] = asyncio.get_running_loop().time()
         try:

@@ -10,8 +10,6 @@ syncs overlap, so the kernel can combine the journal commits and the flushes of 
 The waves only control the pace. Every file ends with an fdatasync of its own, which alone makes it durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -18,8 +18,6 @@ then finds the block in B, and starts again. A fetch also repairs the local file
 `copyset.fetches` counts all fetches, and `confirmed_fetches` those that a barrier has followed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

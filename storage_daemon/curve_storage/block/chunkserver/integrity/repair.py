@@ -8,8 +8,6 @@ A *bad* block fails its checksum or is absent on this replica, and a *missing* c
 shown that the others have the data, and repairs the blocks when there is space again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -16,8 +16,6 @@ A chunk's *head* is its header and checksum table. An open chunk file is *dirty*
 checkpoint must write. Its object is *stale* once the file has been closed or deleted, which any `await` allows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -184,7 +182,7 @@ class Scrubber:
         except StoreReadOnly:
             # There is no space to rewrite a corrupt `meta` file.
             return False
-        except (DiskFailed, Unavailable):
+        except DiskFailed, Unavailable:
             raise
         except Exception as error:
             self._error = self._error or error

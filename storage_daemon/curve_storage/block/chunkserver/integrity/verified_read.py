@@ -13,8 +13,6 @@ blocks, and returns the current data and those bad blocks that no deferred write
 because opening it would wait for the disk.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from typing import Final

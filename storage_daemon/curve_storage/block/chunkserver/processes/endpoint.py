@@ -4,8 +4,6 @@ Each process has its own HTTP endpoint on a loopback port. If one does not answe
 would look like a reset of the counters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time
@@ -81,7 +79,7 @@ async def _fetch(port: int, path: str) -> Response:
                 head = await reader.readuntil(b"\r\n\r\n")
                 length = int(head.partition(b"Content-Length:")[2].split()[0])
                 return Response(int(head.split()[1]), await reader.readexactly(length))
-    except (OSError, asyncio.IncompleteReadError):
+    except OSError, asyncio.IncompleteReadError:
         return Response(503, b"it does not answer\n")
 
 

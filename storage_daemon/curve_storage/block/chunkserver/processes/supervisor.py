@@ -4,8 +4,6 @@ The supervisor then exits with that process's code, so whatever restarts a chunk
 the processes before it has any thread, and they share the memory of the imported modules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

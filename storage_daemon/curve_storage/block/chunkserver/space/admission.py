@@ -9,8 +9,6 @@ The *pool* here is the disk's stock of free chunk files. A *deferred* write is a
 memory until its disk has space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool

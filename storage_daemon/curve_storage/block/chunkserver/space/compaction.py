@@ -12,8 +12,6 @@ from the clone's *origin*, the chunk that it was cloned from. Only the blocks in
 copyset's `candidates` are the chunks that may have blocks to move.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -139,7 +137,7 @@ class Compactor:
             try:
                 if (copyset.group, chunk) not in self._retry_at and await self._compact_chunk(copyset, chunk, term):
                     return True
-            except (NoSpace, StoreReadOnly):
+            except NoSpace, StoreReadOnly:
                 # Merging another chunk may free the space that this one needs.
                 await asyncio.sleep(0)
             except NotRestored:

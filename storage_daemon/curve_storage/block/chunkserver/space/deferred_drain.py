@@ -13,8 +13,6 @@ result, because the next command may be the one that frees space. A pass can be 
 also resume periodically during a pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -8,8 +8,6 @@ For example, 0 means plenty of space, 1 means no free file, and 101 means 100 fr
 one of two fixed values.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _BACKLOGGED: Final = 1 << 15

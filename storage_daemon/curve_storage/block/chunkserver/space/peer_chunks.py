@@ -7,8 +7,6 @@ client retries its write shortly afterwards.
 A *peer* is the chunkserver of another member of the copyset, and `group` is the ID of that Raft group.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple

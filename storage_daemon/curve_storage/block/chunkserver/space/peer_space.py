@@ -16,8 +16,6 @@ between them is deleted. *Flattening* copies the blocks that a clone shares with
 file, which may have to be taken from the pool first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 

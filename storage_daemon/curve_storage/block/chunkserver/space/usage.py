@@ -16,8 +16,6 @@ For example, a chunk is written, a snapshot is taken, and 1 MiB is overwritten. 
 `allocated` is 16 MiB and `unshared` is about 1 MiB. The difference `stored - allocated` is the cost of the snapshots.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from curve_storage.aio.pacing import pause

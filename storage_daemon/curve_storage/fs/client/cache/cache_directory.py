@@ -7,8 +7,6 @@ the file system, the mount and the encryption key.
 One thread, the cache's, makes all changes on the disk. The event loop only looks up files and reads the totals.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

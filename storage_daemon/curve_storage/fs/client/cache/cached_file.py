@@ -15,8 +15,6 @@ Nothing is synced, so after a power loss a later mount may find any mixture of o
 only if the digest of the stamp and all checksums matches. It trusts data only where the checksums match.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os
@@ -196,7 +194,7 @@ class CachedFile:
         try:
             length = os.preadv(self.descriptor, [buffer], first, _RWF_NOWAIT)
         # Besides EAGAIN, there are file systems and Python builds that do not support the flag.
-        except (OSError, NotImplementedError):
+        except OSError, NotImplementedError:
             return None
         return self._verified_range(memoryview(buffer)[:length], start, end)
 

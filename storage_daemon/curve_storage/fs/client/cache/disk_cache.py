@@ -16,8 +16,6 @@ Reads and writes add files to the cache, with three exceptions:
   to the cache would cost more than reading it again. Only a user's explicit warm-up adds such a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools
@@ -26,7 +24,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.fs.client.cache.cache_directory import CacheDirectory, CacheLimits
@@ -36,7 +34,6 @@ from curve_storage.fuse.ops import Buffer
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 
-T = TypeVar("T")
 _KEEP_OPEN_SECONDS: Final = 60
 """The interval at which the disk cache closes its open files, so that unused ones hold no descriptors."""
 _MAX_PENDING_BYTES: Final = 16 * MiB
@@ -239,7 +236,7 @@ class DiskCache:
         self._stopped = True
         self._worker.shutdown(cancel_futures=True)
 
-    def _run_in_worker(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _run_in_worker[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         if self._stopped:
             # The cache has stopped, so the next data process will serve this request.
             raise asyncio.CancelledError

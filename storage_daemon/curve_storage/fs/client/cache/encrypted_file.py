@@ -9,8 +9,6 @@ is written. A checksum would reveal something about the plaintext, so the entry 
 Decryption detects a damaged slot, and the entry detects an intact slot that belongs to another version.
 """
 
-from __future__ import annotations
-
 from array import array
 from pathlib import Path
 from typing import Final

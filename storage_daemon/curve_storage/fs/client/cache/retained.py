@@ -5,8 +5,6 @@ file system. It is moved by a single rename, so at most one mount has it at any 
 starts with an empty cache.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ A request covers one range of a file. The action "fetch" copies that range into 
 "check" only counts how much of it is there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,18 +1,14 @@
 """A map of byte ranges in which a later range hides the parts of earlier ranges that it overlaps."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 _START = itemgetter(0)
 _END = itemgetter(1)
 
 
-class ExtentMap(Generic[T]):
+class ExtentMap[T]:
     """A sorted list of disjoint (start, end, value) ranges.
 
     They are plain tuples, because a named tuple is slow to create in compiled code.

@@ -17,15 +17,13 @@ A coroutine may be started here without an asyncio task. It calls `eager.ensure_
 timeouts need a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import mmap
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -44,7 +42,6 @@ from curve_storage.fs.protocol.requests.space import RequestSpace
 from curve_storage.objectstore.api import copy_if_small
 from curve_storage.units import KiB, MiB
 
-T = TypeVar("T")
 ReadInto = Callable[[int, memoryview], bytes]
 """Fills a buffer with a file's bytes from an offset, and in a plain file system returns their `encode_checksums`."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
@@ -59,7 +56,7 @@ _BUFFER_IDLE_SECONDS: Final = 1.0
 """Seconds after the last upload at which the upload buffers are freed."""
 
 
-async def gather_or_undo(
+async def gather_or_undo[T](
     coroutines: Iterable[Coroutine[Any, Any, T]], undo: Callable[[list[T]], Awaitable[None]]
 ) -> list[T]:
     """Run all coroutines to completion. If one fails, pass the others' results to `undo` and raise its error."""
@@ -348,7 +345,7 @@ class SliceStore:
             data = await self._with_retries(lambda: read_from_store(self.stores, ino, file_slice, start, end))
         return data
 
-    async def _with_retries(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry an operation with backoff while the object store is unavailable, until the mount ends."""
         await eager.ensure_task()
         key = self._calls.next_key()

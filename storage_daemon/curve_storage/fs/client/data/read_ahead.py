@@ -16,8 +16,6 @@ Both guess, so both slow down by themselves when their downloads go unused:
 Readers do not evict each other's unread data. When the memory is full, a further reader downloads on demand.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

@@ -13,8 +13,6 @@ Once the inode is known, a read waits for no other mount. It keeps pages locked 
 change may be waiting for those to be dropped. Delegations are recalled earlier, when the inode is fetched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import OrderedDict

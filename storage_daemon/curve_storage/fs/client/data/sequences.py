@@ -8,8 +8,6 @@ Most programs that start at the beginning of a file read all of it. Their window
 that many requests are soon in flight.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.protocol.model import OBJECT_SIZE

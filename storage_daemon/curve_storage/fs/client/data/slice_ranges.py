@@ -10,8 +10,6 @@ encrypted one has an authentication tag for each ENCRYPTION_UNIT. Reads are ther
 direct read needs *tickets*, which are permissions that the object server signs (see `objectstore.direct_reader`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -21,8 +21,6 @@ PIECE_SIZE bytes that one checksum of an uploaded object covers. The commit mark
 file is committed by several commands, in the order of offsets, and the process may crash between them.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -8,8 +8,6 @@ A store is known by its *location*, such as an S3 URL. The store with which the 
 location, and its address is `filesystem.store`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 

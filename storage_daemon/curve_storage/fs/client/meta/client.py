@@ -17,8 +17,6 @@ A mount with an exclusive lease changes the inodes locally, and appends the chan
 Leases expire on the *partition's clock*, which advances only when the partition applies a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -45,7 +43,7 @@ from curve_storage.fs.protocol.requests.base import (
     BaseQuery,
     InodeReply,
     LeaseConflict,
-    ReplyT,
+    Reply,
     RequestHeader,
     encode,
 )
@@ -106,7 +104,9 @@ class MetadataClient(ABC):
     def used_partition_inos(self) -> list[int]:
         """One inode number from each partition to which this client has sent a request, for routing to it."""
 
-    async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query[ReplyT: Reply](
+        self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()
+    ) -> ReplyT:
         """Run a query. `ino` is the inode that it concerns, or otherwise any inode of the partition.
 
         Referrals from the root directory to other partitions are followed.
@@ -119,7 +119,9 @@ class MetadataClient(ABC):
         return reply
 
     @abstractmethod
-    async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query_partition[ReplyT: Reply](
+        self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()
+    ) -> ReplyT:
         """Run a query in the partition of `ino`, without following referrals."""
 
     async def _resolve_root_entries(self, entries: list[ListedEntry]) -> list[ListedEntry]:
@@ -145,7 +147,7 @@ class MetadataClient(ABC):
         return None if reply.inode is None else ListedEntry(entry.name, entry.position, reply.inode)
 
     @abstractmethod
-    async def execute(
+    async def execute[ReplyT: Reply](
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
         """Run a command exactly once.
@@ -292,7 +294,9 @@ class RemoteMetadataClient(MetadataClient):
     def filesystem_id(self) -> int:
         return self._grant.filesystem.id
 
-    async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query_partition[ReplyT: Reply](
+        self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()
+    ) -> ReplyT:
         # A FUSE handler starts without an asyncio task, and gets one only when it has to wait (see `aio.eager`).
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
@@ -312,14 +316,14 @@ class RemoteMetadataClient(MetadataClient):
                 return check_errno(reply, expected)
             await self.wait_for_lease(ino, reply.leased)
 
-    async def try_execute(self, ino: int, command: BaseCommand[ReplyT]) -> ReplyT:
+    async def try_execute[ReplyT: Reply](self, ino: int, command: BaseCommand[ReplyT]) -> ReplyT:
         """Send a mount's command once. An errno or a lease conflict is returned in the reply."""
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
         return await self._send_command(self._header(ino, command), command, request_id=0)
 
-    async def execute(
+    async def execute[ReplyT: Reply](
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
         await eager.ensure_task()
@@ -340,7 +344,9 @@ class RemoteMetadataClient(MetadataClient):
                 await asyncio.sleep(_RESERVATION_POLL_SECONDS)
         return check_errno(reply, expected)
 
-    async def _send_command(self, header: RequestHeader, command: BaseCommand[ReplyT], request_id: int) -> ReplyT:
+    async def _send_command[ReplyT: Reply](
+        self, header: RequestHeader, command: BaseCommand[ReplyT], request_id: int
+    ) -> ReplyT:
         """Send a command under a new sequence number until it is answered, and return the reply.
 
         If it serves a FUSE request, the metaserver must keep the reply until the kernel has been answered, which is
@@ -478,7 +484,7 @@ class RemoteMetadataClient(MetadataClient):
         await self.calls.close(Cancelled("the file system is closed", where=self._grant.where))
 
 
-def check_errno(reply: ReplyT, expected: Container[int]) -> ReplyT:
+def check_errno[ReplyT: Reply](reply: ReplyT, expected: Container[int]) -> ReplyT:
     """Return the reply, or raise its errno as OSError unless that is in `expected`."""
     if reply.errno and reply.errno not in expected:
         raise OSError(reply.errno, os.strerror(reply.errno))

@@ -1,7 +1,5 @@
 """Run background work separately for each partition, so that an unavailable partition delays no other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final

@@ -10,8 +10,6 @@ therefore *prefetches* a whole *group* of adjacent inodes: the listings of its d
 files, which say where their data is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import deque
@@ -24,7 +22,7 @@ from curve_storage.fs.client.read_cache.inodes import is_leasable
 from curve_storage.fs.client.read_cache.lease import ReadLease
 from curve_storage.fs.client.read_cache.policy import ReadPolicy
 from curve_storage.fs.protocol.model import ROOT_INO, Inode, partition_ino_of
-from curve_storage.fs.protocol.requests.base import BaseQuery, InodeReply, LeaseConflict, Reply, ReplyT
+from curve_storage.fs.protocol.requests.base import BaseQuery, InodeReply, LeaseConflict, Reply
 from curve_storage.fs.protocol.requests.codec import queries_where
 from curve_storage.fs.protocol.requests.directories import (
     INODES_PER_LISTING_GROUP,
@@ -71,14 +69,14 @@ class ReadCache:
         self._fetched_groups: deque[int] = deque(maxlen=_RECENT_GROUPS)
         """The groups whose small files were recently prefetched, so that another miss does not fetch them again."""
 
-    def answer(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
+    def answer[ReplyT: Reply](self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
         """Return the reply to a query about an inode if it is cached. The caller must not modify the reply."""
         reply = self._find_reply(ino, query)
         if reply is not None:
             self.hits += 1
         return reply
 
-    def _find_reply(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
+    def _find_reply[ReplyT: Reply](self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
         for lease in self._leases:
             inode = lease.inodes.by_ino.get(ino)
             if inode is not None:
@@ -91,7 +89,7 @@ class ReadCache:
                 return cast("ReplyT | None", reply)
         return None
 
-    async def fetch(self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]) -> ReplyT:
+    async def fetch[ReplyT: Reply](self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]) -> ReplyT:
         """Send a query to the metaserver, and cache the parts of the reply that the mount's read leases protect.
 
         It also requests the read leases under which such queries could be answered from memory. An errno in the reply

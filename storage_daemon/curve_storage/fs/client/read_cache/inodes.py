@@ -8,8 +8,6 @@ The entries of a directory are ordered by their *position*. A listing is read in
 `limit` entries that follow the position `after`, and includes their inodes.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_right
 from operator import attrgetter

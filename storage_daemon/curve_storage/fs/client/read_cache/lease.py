@@ -8,8 +8,6 @@ mount cannot be reached, the lease expires instead. The mount stops trusting it 
 after it sent the last successful renewal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

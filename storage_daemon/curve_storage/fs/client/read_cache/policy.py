@@ -9,8 +9,6 @@ refused, or was given up early (*recalled*) for a change. Reads are counted by r
 directory, because the inodes of several can share a range and a change to one does not affect the leases of the others.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 MIN_INODES: Final = 32

@@ -8,8 +8,6 @@ Each partition has a lock, `LeaseContext.acquiring`, which is held from the requ
 processed. Taking that lock therefore waits for any lease that the metaserver has granted, but that is not known here.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path
@@ -26,7 +24,7 @@ from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.client.write_behind.tree_walks import WalkDetector
 from curve_storage.fs.protocol.model import INO_BITS, DirEntry, partition_ino_of
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
-from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, ReplyT, encode
+from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, encode
 from curve_storage.fs.protocol.requests.directories import Remove
 from curve_storage.fs.protocol.requests.leases import (
     AcquireLease,
@@ -93,7 +91,7 @@ class LeaseAcquirer:
         if self.is_enabled:
             self.policy.on_change(self._clock.monotonic())
 
-    def find_walked_entry(self, command: BaseCommand[ReplyT]) -> EntryName | None:
+    def find_walked_entry[ReplyT: Reply](self, command: BaseCommand[ReplyT]) -> EntryName | None:
         """Take note of a command, and return the entry that it changes if it is part of a walk through a tree."""
         if not self.is_enabled:
             return None
@@ -104,7 +102,7 @@ class LeaseAcquirer:
             entry = self.walks.find_name(command.ino)
         return entry if entry is not None and self.walks.on_change(entry, self._clock.monotonic()) else None
 
-    def on_executed(self, command: BaseCommand[ReplyT], reply: Reply) -> None:
+    def on_executed[ReplyT: Reply](self, command: BaseCommand[ReplyT], reply: Reply) -> None:
         """Take note of a command that has run, in case it shows that a walk includes subdirectories."""
         if isinstance(command, Remove):
             if command.directory:

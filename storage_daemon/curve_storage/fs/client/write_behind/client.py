@@ -14,8 +14,6 @@ Before the first request to a partition, the journals that an earlier data proce
 request waits for another partition. `ino >> INO_BITS` is the number of an inode's partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from pathlib import Path
@@ -39,7 +37,7 @@ from curve_storage.fs.protocol.requests.base import (
     BaseQuery,
     InodeReply,
     LeaseConflict,
-    ReplyT,
+    Reply,
 )
 from curve_storage.fs.protocol.requests.codec import commands_where, decode_reply, queries_where
 from curve_storage.fs.protocol.requests.directories import (
@@ -154,7 +152,9 @@ class WriteBehindClient(MetadataClient):
 
     # ---- Queries
 
-    async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query_partition[ReplyT: Reply](
+        self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()
+    ) -> ReplyT:
         """Answer a query from the read cache, the local copy or the metaserver, including the unsent changes."""
         if (cached_reply := self._query_read_cache(ino, query)) is not None:
             return check_errno(cached_reply, expected)
@@ -169,7 +169,7 @@ class WriteBehindClient(MetadataClient):
                 return local_reply
         return await self._query_metaserver(ino, query, expected)
 
-    def _query_read_cache(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
+    def _query_read_cache[ReplyT: Reply](self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
         # Once a write lease has expired, a read lease can cover its inodes although their journal is still unsent.
         if self._leases.may_have_unsent_changes(ino):
             return None
@@ -184,7 +184,9 @@ class WriteBehindClient(MetadataClient):
         lease = self._leases.find(directory)
         return lease is not None and (not lease.is_valid or directory in lease.unsent_inos())
 
-    async def _query_local_copy(self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]) -> ReplyT | None:
+    async def _query_local_copy[ReplyT: Reply](
+        self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]
+    ) -> ReplyT | None:
         """Answer a query from the lease that has `ino`. Return None if the metaserver must answer it."""
         while (lease := await self._leases.find_valid(ino)) is not None:
             try:
@@ -202,7 +204,9 @@ class WriteBehindClient(MetadataClient):
                 break
         return None
 
-    async def _query_metaserver(self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]) -> ReplyT:
+    async def _query_metaserver[ReplyT: Reply](
+        self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]
+    ) -> ReplyT:
         """Ask the metaserver, and repeat that until its reply can be corrected from the local copies.
 
         Two things can prevent the correction: unsent changes, and a lease whose grant is still on its way here. A
@@ -230,7 +234,7 @@ class WriteBehindClient(MetadataClient):
 
     # ---- Commands
 
-    async def execute(
+    async def execute[ReplyT: Reply](
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
         if not self._is_recovered(ino):
@@ -267,7 +271,9 @@ class WriteBehindClient(MetadataClient):
         self._leases.limit_memory()
         return reply
 
-    async def _execute_under_lease(self, ino: int, command: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
+    async def _execute_under_lease[ReplyT: Reply](
+        self, ino: int, command: BaseCommand[ReplyT], request_id: int
+    ) -> ReplyT | None:
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it.
 
         Each round runs the command, or removes one obstacle and starts again, because the lease may end during any
@@ -313,7 +319,7 @@ class WriteBehindClient(MetadataClient):
             self._leases.limit_memory()
             return outcome
 
-    def _apply_locally(
+    def _apply_locally[ReplyT: Reply](
         self, lease: HeldLease, ino: int, command: BaseCommand[ReplyT], request_id: int
     ) -> ReplyT | _Missing | None:
         """Return a command's reply, or what the local copy lacks for it, or None if the lease does not allow it."""

@@ -6,8 +6,6 @@ entries is fetched completely on its tenth miss. `cache_entry` never overwrites 
 caches None for one that does not exist.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.client.meta.client import RemoteMetadataClient

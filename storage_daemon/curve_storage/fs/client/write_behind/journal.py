@@ -11,8 +11,6 @@ mount's next data process reads the journal for two purposes: it sends the chang
 answers the requests that the kernel resends with the recorded replies.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

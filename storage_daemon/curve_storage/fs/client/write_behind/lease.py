@@ -16,8 +16,6 @@ The journal can outlive the lease, because it also holds the replies to FUSE req
 kernel has a reply, the kernel resends the request, and the next process must answer it without repeating it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final, cast
@@ -36,7 +34,7 @@ from curve_storage.fs.metadata.ops import journaled
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import MAX_JOURNALED_DATA
-from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, ReplyT, encode
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, Reply, encode
 from curve_storage.fs.protocol.requests.codec import Query
 from curve_storage.fs.protocol.requests.delegations import AcquireDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode
@@ -206,11 +204,11 @@ class HeldLease:
             self.inodes, context.filesystem, context.partition, self._state, self.id, context.session
         )
 
-    def query(self, query: BaseQuery[ReplyT]) -> ReplyT:
+    def query[ReplyT: Reply](self, query: BaseQuery[ReplyT]) -> ReplyT:
         """Answer a query from the local copy. Raises NotCachedError if the copy is insufficient."""
         return cast(ReplyT, queries.execute_in(self._partition(), cast(Query, query)))
 
-    def execute(self, ino: int, request: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
+    def execute[ReplyT: Reply](self, ino: int, request: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
         """Apply a `JournaledCommand` to the local copy and append it to the journal. Requires `has_capacity`.
 
         Returns:

@@ -3,14 +3,12 @@
 The metaserver grants those numbers in ranges, so that the mount can create files without asking it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 
 from curve_storage.fs.client.meta.client import ANY_ERRNO, RemoteMetadataClient
 from curve_storage.fs.protocol.model import INO_BITS
-from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, ReplyT
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
 from curve_storage.fs.protocol.requests.leases import (
     INO_RANGE_SIZE,
     MAX_UNSENT_ENTRIES,
@@ -74,11 +72,11 @@ class LeaseContext:
         self._remote = remote
         self._partition_ino = partition_ino
 
-    async def send(self, command: BaseCommand[ReplyT]) -> ReplyT:
+    async def send[ReplyT: Reply](self, command: BaseCommand[ReplyT]) -> ReplyT:
         """Send a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
         return await self._remote.execute(self._partition_ino, command, expected=ANY_ERRNO)
 
-    async def query(self, query: BaseQuery[ReplyT]) -> ReplyT:
+    async def query[ReplyT: Reply](self, query: BaseQuery[ReplyT]) -> ReplyT:
         return await self._remote.query(self._partition_ino, query)
 
     def is_stopped(self) -> bool:

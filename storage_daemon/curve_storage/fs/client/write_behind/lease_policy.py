@@ -5,8 +5,6 @@ lease and wait. Two kinds of delay therefore follow a recall: a short *pause*, i
 *backoff* for the recalled directory, which lasts 0.5, 2, 8, 32, 128 and at most 320 seconds.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from typing import Final
 

@@ -6,8 +6,6 @@ An inode is *leaving* if it has been removed from the local copy, but the journa
 A lease that is not renewed *expires* at the metaserver, while the mount may still have its local copy and its journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final
 

@@ -11,8 +11,6 @@ A key consists of 8 bytes for the partition, a letter for its kind, 8 bytes for 
 the name of a directory entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each such inode has an empty file, named after its number, so that the next data process reports the loss too.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -8,8 +8,6 @@ The journals also have the replies to requests that the kernel may resend. They 
 *settled*, which means that it has dealt with all requests that its predecessor had received.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -14,8 +14,6 @@ one written range of a file. It either names objects or is *inline*, that is, co
 most INLINE_LIMIT bytes are meant to be inline, and are not uploaded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

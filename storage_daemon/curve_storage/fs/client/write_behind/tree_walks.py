@@ -9,8 +9,6 @@ where the program is, and gets the entries on both sides (see `fs.metadata.ops.l
 All times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

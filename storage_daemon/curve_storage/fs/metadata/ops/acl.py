@@ -4,8 +4,6 @@ The kernel enforces ACLs. The file system only has to keep them consistent with 
 new inodes. See acl(5) and the kernel header linux/posix_acl_xattr.h.
 """
 
-from __future__ import annotations
-
 import errno
 from struct import Struct
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A `Partition` buffers the changes of one request, including those made to its in
 so a check may come after a change. A reply with EINPROGRESS keeps them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

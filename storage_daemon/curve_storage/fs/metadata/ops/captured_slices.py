@@ -8,8 +8,6 @@ Such a slice gets a temporary hold until the capture ends, unless it is known to
 records which of the two applies. Its key is CAPTURED, the snapshot's ID and the slice's key in `sharing`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata import keys

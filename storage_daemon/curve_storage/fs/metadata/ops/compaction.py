@@ -16,8 +16,6 @@ A write that may leave a chunk in need of compaction adds it to the list of *cha
 The maintenance worker reads that list, and removes the chunks that it has dealt with.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

@@ -9,8 +9,6 @@ valid file and replies with EINPROGRESS, and the client repeats the command.
 Each operation starts with `_new_version`, changes the file, and then charges the difference to the quotas.
 """
 
-from __future__ import annotations
-
 import errno
 
 import msgspec

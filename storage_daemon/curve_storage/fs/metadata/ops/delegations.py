@@ -20,8 +20,6 @@ Only a mount that is out of contact can lose writes in this way. While it is in 
 read the file. Their changes and locks go on recalling the delegation, until the mount has returned it.
 """
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.fs.metadata import sessions

@@ -19,8 +19,6 @@ Reading an inode that another mount has leased aborts the request with a conflic
 A `Partition` buffers the changes of one request, and `fail` discards them all, so a check may come after a change.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import Final

@@ -4,8 +4,6 @@ The access is recorded in the mount's entry in the list of open sessions. The co
 entry, so the access becomes free in the same step from which the partition rejects the mount's writes.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

@@ -4,8 +4,6 @@ A file that has lost its last name counts only while a mount is known to have it
 that it is being counted for this reason. `Partition.charge_quota` takes the change in bytes, and then that in files.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import (
     Inode,

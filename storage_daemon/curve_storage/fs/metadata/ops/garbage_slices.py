@@ -19,8 +19,6 @@ deletion, the slice is *postponed*, and gets a key that sorts after all ordinary
 Times are milliseconds on the partition's clock, which only commands advance.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

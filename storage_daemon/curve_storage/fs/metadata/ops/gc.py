@@ -9,8 +9,6 @@ worker repeats it until nothing is due. Work is measured in slices. `Inode.last_
 file has ever had, is an upper bound for those that it has now.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -19,8 +19,6 @@ Two records give a lease's state. The mount's *session* record counts the applie
 An expired lease is *reinstated* if its late journal has to wait for a read lease that another mount has taken since.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

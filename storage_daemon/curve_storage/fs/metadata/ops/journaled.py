@@ -7,8 +7,6 @@ A *lease* is a mount's temporary, exclusive right to change certain inodes, and 
 changes. See `leases`.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final, assert_never
 

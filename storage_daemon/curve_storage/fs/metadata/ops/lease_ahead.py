@@ -12,8 +12,6 @@ For example, in a recursive walk that has reached `a/m/f`, these are leased in o
 The holder only guesses, so an inode that anybody else is using is skipped instead of causing a conflict.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata import keys, sessions

@@ -15,8 +15,6 @@ If a late journal has to wait for a read lease that another mount has taken sinc
 as `reinstated`. That keeps other mounts away from the inodes during the wait, but allows the holder no new changes.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

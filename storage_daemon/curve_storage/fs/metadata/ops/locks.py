@@ -18,8 +18,6 @@ A *session* is the record of one mount. It has *expired* if the mount has sent n
 becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

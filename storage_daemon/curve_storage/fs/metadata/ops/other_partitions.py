@@ -4,8 +4,6 @@ All partitions share one quota and one object store, but a command runs in only 
 partition's state is therefore its own usage plus the last reported totals of the others.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

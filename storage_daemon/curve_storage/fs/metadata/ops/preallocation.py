@@ -8,8 +8,6 @@ that it affects. They are stored by *chunk*, which is 64 MiB of the file.
 The callers update the quotas.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metadata.partition import Partition

@@ -15,8 +15,6 @@ trash and snapshots. A mount with a write *lease* changes a directory locally an
 `require_no_leases` raises LeaseConflictError until such leases have ended.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 

@@ -14,8 +14,6 @@ A *range* is identified by one number, `read_range_of(ino)`. A *write lease* is 
 inodes locally. The *partition's clock* counts milliseconds, and only commands advance it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final
 

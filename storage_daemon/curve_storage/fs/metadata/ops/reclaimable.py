@@ -12,8 +12,6 @@ trash that may be purged early. That is the trash of each tenant, usually a name
 All partitions of a file system use the same store. Each knows the figures of the others from the worker's reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from curve_storage.fs.metadata import keys

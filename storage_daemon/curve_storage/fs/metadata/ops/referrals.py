@@ -21,8 +21,6 @@ A client gives a name to a quota directory in another partition, and later frees
 4. `remove`, in partition 0, deletes the referral.
 """
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.fs.metadata import keys

@@ -10,8 +10,6 @@ A write is *staged* while it is only on the node's disk. The mount *commits* it 
 the file's metadata.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata import promises

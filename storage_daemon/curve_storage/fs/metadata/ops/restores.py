@@ -13,8 +13,6 @@ A restore belongs to the *session* of the client that runs it. If that ends firs
 restore with `list_abandoned` and aborts it.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import Final

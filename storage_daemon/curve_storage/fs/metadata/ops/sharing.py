@@ -24,8 +24,6 @@ file then overwrites the slice, which clears `original`. When the snapshot is de
 the record is dropped, and the slice is the clone's own.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

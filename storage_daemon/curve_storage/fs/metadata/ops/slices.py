@@ -15,8 +15,6 @@ a slice has referred to it.
 to a quota directory's space counters.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ taking it or has *pinned* it, and stops when it unpins it or ends. The *pages* h
 `snapshot_pages`).
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

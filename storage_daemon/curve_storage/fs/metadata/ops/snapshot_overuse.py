@@ -15,8 +15,6 @@ or `unlinked`. `shared` and `borrowed` overlap those four: they mark data that o
 directory owns. `held` is separate: it has left the files, and snapshots keep it.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from functools import cached_property
 

@@ -20,8 +20,6 @@ therefore checks that each view was opened in time, and otherwise starts a new s
 `end` also serves to *drop* a deleted or abandoned snapshot, which removes its pages.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from typing import Final

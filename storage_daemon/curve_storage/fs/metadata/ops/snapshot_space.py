@@ -16,8 +16,6 @@ These counters of a directory's `SpaceUsage` are used:
     snapshot_metadata   The snapshots' own records.
 """
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.fs.metadata import keys

@@ -7,8 +7,6 @@ what it accepts if it grows: with 3 GiB free of 10 GiB and a limit of 15 GiB, th
 must be freed now, *throttled* if its writes already wait for that, and *refused* if its writes fail.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import (
     other_partitions,

@@ -17,8 +17,6 @@ The store's *room* is its free space plus the bytes by which it can still grow. 
 worker aims for: 15% of the store's maximum size, but at most 4 GiB. Times are milliseconds on the partition's clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata.ops import (

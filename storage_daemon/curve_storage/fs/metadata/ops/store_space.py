@@ -22,8 +22,6 @@ Raising a baseline by 2 GiB therefore has the same effect as if this partition h
 Times are milliseconds on the partition's clock, which only commands advance.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

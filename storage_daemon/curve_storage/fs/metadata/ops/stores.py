@@ -4,8 +4,6 @@ Partition 0 has the authoritative table, and the others get copies. The cold sto
 which the maintenance worker moves files that have not changed for a long time (see `fs.maintenance.tiering`).
 """
 
-from __future__ import annotations
-
 import errno
 
 from curve_storage.fs.metadata import keys

@@ -11,8 +11,6 @@ data which it shares, so a clone of a clone can have several. The keys (CLONE, s
 of each source. They are ordered by the clone's inode number, which stands for its age.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata import keys

@@ -14,8 +14,6 @@ The counters do not say which files the data is in, or who shares with whom. Thi
 certain to remain when all trash is purged, so each size is an upper bound.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

@@ -15,8 +15,6 @@ directory, the newest entry that was purged from it is remembered under `keys.PU
 `fail` discards all changes of a request, so a check may come after a change.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final, NamedTuple
 

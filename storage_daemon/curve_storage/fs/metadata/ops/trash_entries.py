@@ -14,8 +14,6 @@ The partition has these kinds of keys:
     PURGED parent               a directory's newest purged entry, by which a restore can tell that it is incomplete
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

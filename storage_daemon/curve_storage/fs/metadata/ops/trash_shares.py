@@ -11,8 +11,6 @@ A tenant's single files are purged first, and then its whole quota directories, 
 over several partitions, which report their parts to each other.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Collection

@@ -19,8 +19,6 @@ is the ID of one mount.
     UNLINKED_INDEX quota_dir time ino    the sessions that have it open   rule 3
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice

@@ -17,8 +17,6 @@ The budget also limits *inline* data, which is stored on the metaservers instead
 inline. Small writes to larger files are inline only temporarily, until the worker moves them to the store.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

@@ -4,8 +4,6 @@ The errno stays in the inode until an fsync has reported it, or the file is empt
 name. An index lists these files by quota directory, so that a mount rarely has to search a directory that it renames.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata import keys

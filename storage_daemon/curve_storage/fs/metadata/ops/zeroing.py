@@ -9,8 +9,6 @@ the range towards the start, and the client repeats the command until nothing re
 file.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from curve_storage.fs.metadata import keys

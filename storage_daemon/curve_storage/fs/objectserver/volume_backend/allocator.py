@@ -9,12 +9,9 @@ and for index pages. The index may fill three quarters of its room with objects.
 of which may add rows of free space.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from curve_storage.errors import NoSpace
 from curve_storage.fs.objectserver.volume_backend import footer
@@ -30,8 +27,6 @@ from curve_storage.fs.objectserver.volume_backend.index import Index
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
 from curve_storage.objectstore.api import StoreSpace
 from curve_storage.units import BLOCK_SIZE
-
-T = TypeVar("T")
 
 
 class Allocator:
@@ -56,7 +51,7 @@ class Allocator:
     async def load_totals(self) -> None:
         self.end, self.free = await self._database.run(self._index.totals)
 
-    async def change(self, work: Callable[[], T]) -> T:
+    async def change[T](self, work: Callable[[], T]) -> T:
         """Run a transaction that modifies the index, and refresh `end` and `free`."""
         result, (self.end, self.free) = await self._database.change(lambda: (work(), self._index.totals()))
         return result
@@ -112,7 +107,7 @@ class Allocator:
                 raise self.no_space_error("the store is full")
         return extents
 
-    async def retry_with_more_space(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry_with_more_space[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Run `attempt`, putting more of the volume into use for as long as it raises NoSpace."""
         while True:
             end = self.end

@@ -7,12 +7,10 @@ The database is the object store's *index*, which records where each object is o
 a virtual file that reads and writes only memory.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import apsw
 
@@ -21,8 +19,6 @@ from curve_storage.fs.objectserver.volume_backend.device import Device
 from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
 from curve_storage.units import BLOCK_SIZE
-
-T = TypeVar("T")
 
 # With cache spilling off, only COMMIT writes pages. These settings also keep SQLite from opening any other file.
 _SETTINGS: Final = f"""
@@ -113,7 +109,7 @@ class Database:
             self.close()
             raise Corruption(f"the index is damaged: {error}", where=device.where, todo=REBUILD_HINT) from error
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` as one transaction, which becomes durable with the next `PageJournal.sync`.
 
         `work` may be called several times, so it must have no side effects except on `sql`. No other task runs between
@@ -142,7 +138,7 @@ class Database:
             if needed:
                 self._pages.pinned -= Counter(needed)
 
-    async def change(self, work: Callable[[], T]) -> T:
+    async def change[T](self, work: Callable[[], T]) -> T:
         """Run `work` as a transaction that modifies the index, like `run`.
 
         If too many changed pages are waiting to be written to the journal, wait for them first.
@@ -155,7 +151,7 @@ class Database:
             if done:
                 return done[0]
 
-    def _attempt(self, work: Callable[[], T]) -> T:
+    def _attempt[T](self, work: Callable[[], T]) -> T:
         writes = self._file.writes
         self.sql.execute("BEGIN")
         try:

@@ -3,18 +3,14 @@
 The volume is the one on which an object server keeps its objects. *The store* is the object store on top of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from curve_storage.errors import Corruption, CurveError, DataLost, Fenced, NoSpace, Unavailable
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
-
-T = TypeVar("T")
 
 
 class BlockIO(Protocol):
@@ -103,7 +99,7 @@ class Device:
     async def revoke_delegated(self, write: ChunkMeta) -> None:
         await self._call(lambda: self._blocks.revoke_delegated(write))
 
-    async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _call[T](self, call: Callable[[], Awaitable[T]]) -> T:
         self.check()
         try:
             return await call()
@@ -113,7 +109,7 @@ class Device:
         except DataLost as error:
             # Clients would retry Unavailable forever.
             raise Corruption(error.what, where=error.where, todo=error.todo) from error
-        except (NoSpace, Corruption, Unavailable):
+        except NoSpace, Corruption, Unavailable:
             raise
         except Exception as error:
             raise self.unusable(error) from error
@@ -127,7 +123,7 @@ class Device:
         if self.broken is not None:
             raise self.broken.with_traceback(None)
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         """Run `work` in a task that continues even if the returned future is cancelled. Only `fail` interrupts it.
 
         A write must not be abandoned when a client gives up, because it could then still reach the volume after its

@@ -10,13 +10,11 @@ zeros. The store's *index* records which blocks are free, but two rules apply be
 Reservations exist only in memory. The next writer to open the store fences this one, which ends the need for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
@@ -30,7 +28,6 @@ from curve_storage.fs.objectserver.volume_backend.extents import (
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
 from curve_storage.units import BLOCK_SIZE
 
-T = TypeVar("T")
 _MAX_CONCURRENT_EXTENTS: Final = 32
 """The maximum number of concurrent I/Os for one object.
 
@@ -137,7 +134,7 @@ class ExtentIO:
             self.release(reservation)
 
 
-def _batches(items: list[T]) -> list[list[T]]:
+def _batches[T](items: list[T]) -> list[list[T]]:
     return [items[at : at + _MAX_CONCURRENT_EXTENTS] for at in range(0, len(items), _MAX_CONCURRENT_EXTENTS)]
 
 

@@ -1,7 +1,5 @@
 """Encode and combine extents, which are runs of consecutive blocks."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator

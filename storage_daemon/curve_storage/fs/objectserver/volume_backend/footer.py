@@ -7,8 +7,6 @@ adjacent, so their addresses follow it. Addresses and tail are always in the las
 the store's key and bound to the address of that block: a tenant cannot imitate it with the content of a file.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from hashlib import blake2b

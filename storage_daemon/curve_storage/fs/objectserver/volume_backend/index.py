@@ -9,8 +9,6 @@ high-water mark. The argument `reserved` has the blocks that are free here but m
 because they are being written.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 

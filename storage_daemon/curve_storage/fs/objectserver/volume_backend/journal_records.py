@@ -16,8 +16,6 @@ the journal, and only the records with the superblock's random *lap ID* are vali
 `layout.journal`, is larger. Only a record that exceeds `lap_blocks` by itself uses that, as the only one of its lap.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

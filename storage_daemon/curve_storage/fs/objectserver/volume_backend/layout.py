@@ -16,8 +16,6 @@ Each object ends with a *footer* that describes it, from which a lost index can 
 By default, a stripe has 1 GiB, of which 32 MiB are index pages.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import astuple, dataclass
 from typing import Final

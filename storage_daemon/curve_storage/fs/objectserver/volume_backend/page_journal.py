@@ -12,8 +12,6 @@ The volume is divided into *stripes*, each of which holds `layout.index` consecu
 has a *backup* at `layout.backup`, which is kept up to date and is used if block 0 is unreadable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter, OrderedDict

@@ -6,8 +6,6 @@ so that file content cannot imitate one. A *namespace* holds the objects of one 
 object without which the server refuses to serve them.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left, insort
 from collections.abc import Callable, Mapping

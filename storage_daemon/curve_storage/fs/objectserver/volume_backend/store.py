@@ -20,8 +20,6 @@ A writer that was fenced without noticing has a stale index, so a reply that is 
 `_pages.sync`. That always writes or reads the volume, which fails for a fenced writer.
 """
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 from functools import partial
@@ -292,7 +290,7 @@ class VolumeObjectStore:
         try:
             # The extra byte reveals a longer object.
             return await self._get(namespace, name, 0, len(data) + 1) == data
-        except (NotFound, Corruption):
+        except NotFound, Corruption:
             return False
 
     async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes | memoryview:

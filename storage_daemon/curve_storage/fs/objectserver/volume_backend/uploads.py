@@ -12,8 +12,6 @@ The blocks of an abandoned upload stay reserved until its tickets have been revo
 a takeover, their blocks are free, and the chunkservers refuse their tickets because the issuer has been fenced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ names any exception for certain values of its fields.
     kernel_caches  The mount's kernel may cache the reply, so the mount must be told when others change the inode.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import Number, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
 from curve_storage.fs.protocol.requests.traits import (

@@ -1,10 +1,8 @@
 """The header of a request, and the base classes of all requests and replies."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from struct import Struct
-from typing import Annotated, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -105,14 +103,11 @@ class InodeReply(Reply):
     is_leased_elsewhere: bool = False
 
 
-ReplyT = TypeVar("ReplyT", bound=Reply)
-
-
-class Request(msgspec.Struct, Generic[ReplyT], array_like=True):
+class Request[ReplyT: Reply](msgspec.Struct, array_like=True):
     """The base class of all requests. The type argument is the request's reply type."""
 
 
-class BaseCommand(Request[ReplyT]):
+class BaseCommand[ReplyT: Reply](Request[ReplyT]):
     """A request that changes state and goes through the Raft log."""
 
     def __init_subclass__(cls) -> None:
@@ -125,7 +120,7 @@ class BaseCommand(Request[ReplyT]):
         """The command's traits, which each subclass sets as a class attribute."""
 
 
-class BaseQuery(Request[ReplyT]):
+class BaseQuery[ReplyT: Reply](Request[ReplyT]):
     """A request that only reads, and is answered by the leader."""
 
     def __init_subclass__(cls) -> None:

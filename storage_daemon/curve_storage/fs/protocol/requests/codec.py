@@ -4,8 +4,6 @@ A *command* changes a file system's metadata, and a *query* only reads it. Each 
 may send it and whether a mount may put it in its journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, get_args
 
@@ -34,7 +32,7 @@ from curve_storage.fs.protocol.requests import (
     stores,
     trash,
 )
-from curve_storage.fs.protocol.requests.base import ReplyT, Request
+from curve_storage.fs.protocol.requests.base import Reply, Request
 from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand
 from curve_storage.fs.protocol.requests.traits import CommandTraits, QueryTraits, Sender, UnderLease
 
@@ -88,13 +86,13 @@ def queries_where(condition: Callable[[QueryTraits], bool]) -> frozenset[type]:
     return frozenset(each for each in _QUERIES if condition(each.traits))
 
 
-def reply_type(request: Request[ReplyT]) -> type[ReplyT]:
+def reply_type[ReplyT: Reply](request: Request[ReplyT]) -> type[ReplyT]:
     """Return the class of the reply to a request."""
     found: type[ReplyT] = _REPLY_TYPES[type(request)]
     return found
 
 
-def decode_reply(request: Request[ReplyT], payload: bytes | memoryview) -> ReplyT:
+def decode_reply[ReplyT: Reply](request: Request[ReplyT], payload: bytes | memoryview) -> ReplyT:
     """Decode the reply to a request."""
     reply: ReplyT = _REPLY_DECODERS[type(request)].decode(payload)
     return reply

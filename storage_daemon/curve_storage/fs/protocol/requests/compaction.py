@@ -4,8 +4,6 @@ A *chunk* here is a 64 MiB range of a file, which no slice crosses. The maintena
 run even while a metaserver's disk is full (`WhenFull.RUN`). Any mount may send the query, whose reply is never cached.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

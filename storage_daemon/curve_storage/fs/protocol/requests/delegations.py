@@ -3,8 +3,6 @@
 See `fs.metadata.ops.delegations` for the rules, and `traits` for how mounts and metaservers treat each request.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

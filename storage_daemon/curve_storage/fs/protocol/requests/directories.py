@@ -9,8 +9,6 @@ A *command* changes the metadata, and a *query* only reads it. Their `traits` sa
 - `privileged`: whether the query needs an administrator's token.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -14,8 +14,6 @@ The kernel locks the directory while it sets or removes an attribute. These call
 even if the calling process is killed or the data process is replaced.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -8,8 +8,6 @@ The `traits` declare who may send a request and how it is treated. All commands 
 are never cached.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

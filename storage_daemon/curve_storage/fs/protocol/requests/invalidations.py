@@ -1,7 +1,5 @@
 """The long poll through which a mount learns which names, attributes and pages its kernel must stop using."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

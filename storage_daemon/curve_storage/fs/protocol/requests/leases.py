@@ -5,8 +5,6 @@ only passes on earlier changes), what the mount does with it if it has leased th
 metaserver's disk is full, and whether the kernel may cache what it concerns.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

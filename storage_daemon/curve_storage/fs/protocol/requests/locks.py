@@ -4,8 +4,6 @@ A mount that has a file's delegation can take over its locks, which are then *lo
 metaserver. See `fs.metadata.ops.locks` for the rules, and `traits` for how mounts and metaservers treat each request.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Annotated, Final
 

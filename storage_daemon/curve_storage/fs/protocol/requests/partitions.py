@@ -5,8 +5,6 @@ disk is full. Only administrators may send a `privileged` query. The other trait
 mounts, which these queries do not use. A *dump* is an exported copy of the metadata.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import Number, PartitionTotals, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
 from curve_storage.fs.protocol.requests.quotas import UsageReply

@@ -8,8 +8,6 @@ Who may send a command is decided by its traits. `codec` checks that these types
   and is a type of its own only because a separate function executes it.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.requests import (
     compaction,
     gc,

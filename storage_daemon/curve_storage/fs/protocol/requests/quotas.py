@@ -4,8 +4,6 @@ In `traits`, `when_full` says whether a command runs or waits while the metaserv
 `privileged` if it needs an administrator's token. Its other traits say which caches of a mount may keep the reply.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import Number, QuotaDirectory, QuotaUsage, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
 from curve_storage.fs.protocol.requests.traits import (

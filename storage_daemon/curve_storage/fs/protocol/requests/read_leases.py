@@ -5,8 +5,6 @@ gives up a write lease on an inode that they concern. DECLINE means an empty rep
 release has `kernel_caches` because the mount has answered its kernel under the lease, and must now be told of changes.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

@@ -11,8 +11,6 @@ A referral is an entry that sends clients to the other partition. Its *ticket* i
 administrator's token. The `QueryTraits` here say that any mount may send the queries, and that nothing caches a reply.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import DirEntry, Number, Time
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
 from curve_storage.fs.protocol.requests.directories import EntryReply

@@ -6,8 +6,6 @@ journal and released the inode. The `traits` of each command declare these rules
 changes no file, and `kernel_caches` says whether the kernel may cache an inode from its reply.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, Reply
 from curve_storage.fs.protocol.requests.traits import (

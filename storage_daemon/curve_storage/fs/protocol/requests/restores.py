@@ -4,8 +4,6 @@ The sender begins a restore, adds the items, and then finishes or aborts it. `ta
 `when_full` says whether a command runs or must be retried while a metaserver's disk is full.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import Number, Time
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
 from curve_storage.fs.protocol.requests.traits import (

@@ -7,8 +7,6 @@ A request's `traits` say who may send it and how it is treated. Here, all comman
 full. KEEP_LEASE lets a command overtake the mount's journal, whereas RELEASE_FIRST sends the journal first.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ With `local_copy`, a mount answers a query itself under a write lease, and with 
 `kernel_caches` says whether its kernel may cache the reply. A `privileged` query needs an administrator's token.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

@@ -19,8 +19,6 @@ In `traits`, `when_full` says whether a command runs or waits while the metaserv
 the reply to any of the queries.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -8,8 +8,6 @@ The maintenance worker frees two kinds of data. *Hidden* bytes were overwritten 
 `curve fs dump`, which refers to objects without copying them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from curve_storage.fs.protocol.model import Number, PartitionTotals, SpaceUsage, Uint32

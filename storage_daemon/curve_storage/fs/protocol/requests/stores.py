@@ -4,8 +4,6 @@ The *store table* lists a file system's object stores. Partition 0 has the origi
 *cold store* takes large files that have not changed for a long time.
 """
 
-from __future__ import annotations
-
 from curve_storage.fs.protocol.model import Number, Time
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
 from curve_storage.fs.protocol.requests.traits import (

@@ -11,8 +11,6 @@ local copy, and send the changes later from its *journal*. A *read lease* lets i
 *maintenance session* is a maintenance worker or an administrator's tool whose commands must each run exactly once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

@@ -7,8 +7,6 @@ A request's `traits` say who sends it and whether mounts cache its reply. With `
 a metaserver's disk is full. `tag` identifies the request's type in its encoding.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta
