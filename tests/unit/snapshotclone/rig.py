@@ -6,7 +6,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 from curve_storage.block.client.snapshot_reader import ChunkChange
 from curve_storage.clock import SystemClock
@@ -165,7 +165,7 @@ class Service:
 
     def resume(self, volume: Volume, backup_id: str) -> TaskRun:
         run = TaskRun(self.context, self.table.tasks[backup_id])
-        run.open_snapshot = AsyncMock(side_effect=lambda: aclosing(volume))
+        run.open_snapshot = Mock(side_effect=lambda: aclosing(volume))
         return run
 
     async def finish(self, run: TaskRun) -> BackupHeader:
