@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -34,6 +35,8 @@ DEMO_STEPS = ("Created the volume", "Wrote 8", "Killed", "Wrote more", "Verified
 UPLOADER = "while true; do for n in $(seq 200); do head -c 300000 /dev/urandom > /data/$n; sync; sleep 1; done; done"
 CHART_SECONDS = 90
 TIMEOUT = 600.0
+COLUMNS = 100
+_INDENT = " " * len("  evidence  ")
 
 
 def with_transcript(page: str, name: str, transcript: str) -> str:
@@ -46,6 +49,12 @@ def with_transcript(page: str, name: str, transcript: str) -> str:
     if count != 1:
         raise ValueError(f"the page has {count} transcripts named {name}")
     return changed
+
+
+def wrap_rows(finding: str) -> str:
+    """Wrap the rows of a finding, as a terminal of `COLUMNS` characters would show them."""
+    rows = finding.replace(f"\n{_INDENT}", " ").splitlines()
+    return "\n".join(textwrap.fill(row, COLUMNS, subsequent_indent=_INDENT, break_on_hyphens=False) for row in rows)
 
 
 def record_demo() -> None:
@@ -107,7 +116,7 @@ def record_incident(cluster: KubeCluster, link: str) -> None:
     finally:
         node.start()
     (SCREENSHOTS / "doctor.txt").write_text(diagnosis)
-    first_finding = diagnosis.split("\n\n")[0]
+    first_finding = wrap_rows(diagnosis.split("\n\n")[0])
     README.write_text(with_transcript(README.read_text(), "doctor", f"$ kubectl curve doctor\n{first_finding}"))
 
 

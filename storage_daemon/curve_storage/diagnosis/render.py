@@ -93,7 +93,7 @@ def _list_findings(findings: Sequence[Finding]) -> RenderableType:
         details = [
             ("  evidence", each.evidence),
             ("  PVCs", count + format_names(each.claims)),
-            *(("  effect", _describe_effect(effect)) for effect in each.effects),
+            *(("  effect", _describe_effect(effect, each)) for effect in each.effects),
             ("  remedy", each.remedy),
             ("  see", f"docs/{each.runbook}"),
         ]
@@ -102,8 +102,11 @@ def _list_findings(findings: Sequence[Finding]) -> RenderableType:
     return _grid(rows[1:])
 
 
-def _describe_effect(effect: Finding) -> str:
-    return f"{effect.summary.removesuffix('.')}: {effect.evidence}" if effect.evidence else effect.summary
+def _describe_effect(effect: Finding, cause: Finding) -> str:
+    # For a node that is down, the evidence only repeats that for each daemon, with advice that does not apply.
+    if not effect.evidence or cause.code == "node_down":
+        return effect.summary
+    return f"{effect.summary.removesuffix('.')}: {effect.evidence}"
 
 
 def render_explanation(explanation: Explanation) -> RenderableType:
