@@ -43,7 +43,10 @@ rm -rf etc/apt/sources.list.d/* etc/resolv.conf etc/hostname etc/apt/apt.conf.d/
 rm -rf var/cache/apt/*.bin var/lib/apt/lists/* var/lib/dpkg/*-old var/cache/debconf/*-old var/log/*.log var/log/apt
 echo 'APT::Keep-Downloaded-Packages "false"; DPkg::Post-Invoke {{ "rm -f /var/cache/apt/archives/*.deb || true"; }};' \
     > etc/apt/apt.conf.d/curve-no-archives
-for name in python python3; do ln -s {PYTHON_ROOT}/usr/bin/{debian_python.PYTHON} usr/local/bin/$name; done
+# A virtual environment that is created through a symbolic link would not find the standard library.
+printf '#!/bin/sh\nexec {PYTHON_ROOT}/usr/bin/{debian_python.PYTHON} "$@"\n' > usr/local/bin/python3
+chmod +x usr/local/bin/python3
+ln -s python3 usr/local/bin/python
 """
 APT_OPTIONS = ('Acquire::Languages "none"', 'Apt::Install-Recommends "false"')
 EXCLUDED_PATHS = ("/usr/share/man/*", "/usr/share/info/*", "/usr/share/locale/*", "/usr/share/doc/*")

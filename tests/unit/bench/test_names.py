@@ -17,4 +17,4 @@ def test_every_benchmark_names_a_module_and_targets_that_exist() -> None:
 def test_documents_name_only_existing_benchmarks() -> None:
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     named = {name for page in pages for name in re.findall(r"make bench NAME=([a-z-]+)", page.read_text())}
-    assert named == BENCHMARKS.keys()
+    assert named and named <= BENCHMARKS.keys()

@@ -79,12 +79,12 @@ def render(report: bench.Report) -> list[str]:
 
 def test_report_has_the_versions_and_the_hardware_but_no_names() -> None:
     disks = [Disk(id=each, node="secret", device="secret", capacity=100 * GiB) for each in (1, 2)]
-    state = ClusterState(time=0, status=Status(versions=["0.2.0"]), disks=disks)
+    state = ClusterState(time=0, status=Status(versions=["1.2.3"]), disks=disks)
     nodes = node("secret-1", "32768000Ki"), node("secret-2", "32768004Ki"), node("secret-3", "16Gi")
     report = measure(answer_with(JOB), state, *nodes)
     assert render(report)[:6] == [
         "StorageClass fast, with a file of 8 MiB, 1 s for each job",
-        "Curve 0.2.0, healthy",
+        "Curve 1.2.3, healthy",
         "Nodes 2 with 8 CPUs, 31 GiB, amd64, Debian, kernel 6.12, Kubernetes v1.34.1",
         "Nodes 1 with 8 CPUs, 16 GiB, amd64, Debian, kernel 6.12, Kubernetes v1.34.1",
         "Pod's CPU Xeon",

@@ -1,7 +1,6 @@
 """Tests for rebuild detection and error messages of the Go builder, with a script in place of `go`."""
 
 import io
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -91,9 +90,8 @@ def test_different_go_version_triggers_rebuild(
     builder: GoBuilder, sources: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     builder.ensure([TOOL])
-    monkeypatch.setattr(gobuild, "TOOLCHAIN", replace(gobuild.TOOLCHAIN, file="go-9.0.0-0.conda"))
-    GoBuilder(ClusterPaths(tmp_path / "cache"), Progress(), sources).ensure([TOOL])
     monkeypatch.setattr(gobuild, "GO_VERSION", "9.0.0")
+    GoBuilder(ClusterPaths(tmp_path / "cache"), Progress(), sources).ensure([TOOL])
     assert builds(tmp_path) == 2
 
 
@@ -165,7 +163,7 @@ def test_no_module_needs_a_newer_go_than_the_pinned_toolchain() -> None:
     for module in {program.module for program in PROGRAMS.values()}:
         lines = (PROGRAM_SOURCES / module / "go.mod").read_text().splitlines()
         (needed,) = [line.removeprefix("go ") for line in lines if line.startswith("go ")]
-        assert [*map(int, needed.split("."))] <= [*map(int, gobuild.TOOLCHAIN.version.split("."))]
+        assert [*map(int, needed.split("."))] <= [*map(int, gobuild.GO_VERSION.split("."))]
 
 
 def test_linker_flags_embed_version() -> None:
