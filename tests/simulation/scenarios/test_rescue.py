@@ -1460,11 +1460,18 @@ def test_survivor_that_has_missed_clones_and_a_rollback_keeps_their_data() -> No
 
 
 @slow
-def test_source_can_be_removed_after_the_survivor_has_missed_a_flattening() -> None:
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_source_can_be_removed_after_the_survivor_has_missed_a_flattening(is_rolled_back: bool) -> None:
     async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            await site.flatten("/clone")
+            if is_rolled_back:
+                await site.snapshot("/clone@flat")
+                await site.rollback("/clone@flat")
+
         await site.create("/v", "abcd")
         await site.clone("/v", "/clone")
-        await site.rescue_after(partial(site.flatten, "/clone"))
+        await site.rescue_after(missed)
         source = next(each.id for each in site.tables.entries.values() if each.name == "v")
         await site.delete("/v")
         await site.until("the source is removed", lambda: source not in site.tables.entries)

@@ -19,7 +19,6 @@ from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.pending_clones import PendingClones
-from curve_storage.mds.snapshots.usage import query_layers
 from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids, sharing
@@ -30,7 +29,8 @@ from curve_storage.mds.volumes.instant_restores import find_first_segments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.standby_content import AtPoint, Reverting
-from curve_storage.wire.messages import MessageType
+from curve_storage.wire.messages import MessageType, group_id
+from curve_storage.wire.snapshots import VolumeRequest
 
 _CONCURRENT_VOLUMES = 32
 
@@ -57,6 +57,14 @@ def _with_clients_fenced(entry: EntryRecord, epoch: int) -> EntryRecord:
         entry = replace(entry, holder=replace(holder, content=content))
     hosts = entry.hosts if entry.shared else ()
     return replace(entry, epoch=epoch, generation=0, hosts=hosts, attach_epoch=0)
+
+
+def _was_flattened(entry: EntryRecord) -> bool:
+    """Return whether a volume has stopped depending on the one that it was cloned from, or on all its snapshots."""
+    if entry.origin is not None:
+        # A rollback since then has added a snapshot of its own.
+        return all(volume == entry.id for volume, _sn in entry.sources)
+    return entry.last_source is not None and not entry.sources
 
 
 class VolumeRescue:
@@ -152,8 +160,10 @@ class VolumeRescue:
                 await self._cuts.send(self._cuts.current(entry), copysets, timeout)
             await self._clones.repeat_last(entry, timeout)
             # A survivor that has missed the flattening would never let the former sources be removed.
-            if entry.last_source is not None and not entry.sources:
-                await query_layers(context.tables, self._caller, volume, MessageType.FLATTEN, timeout)
+            if _was_flattened(entry):
+                rescued = (key for key in copysets if key in context.tables.rescuing)
+                requests = {key: VolumeRequest(group_id(*key), volume) for key in rescued}
+                await self._caller.request_all(MessageType.FLATTEN, requests, timeout)
             await context.state.commit(replace(entry, needs_repair=False))
 
     async def _announce_segments(self, entry: EntryRecord, timeout: float) -> None:
