@@ -18,6 +18,7 @@ from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.objectserver import maintenance
 from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.mds.rescue import volumes
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
@@ -182,6 +183,39 @@ def test_volume_with_both_rescued_and_lost_copysets_keeps_what_has_survived() ->
     world.storm = False
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(4)]
     run_to_end(LossAdministrator(world, scenario), simulated(world))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accepted", ["/v", "/copy"])
+def test_rescue_of_a_successor_repeats_a_clone_only_in_its_own_copysets(
+    accepted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With many volumes, a clone is repaired in a later batch of the same round as its source."""
+
+    async def scenario(admin: LossAdministrator) -> None:
+        await create_family(admin)
+        await admin.lose("/v")
+        await admin.until("there is a successor", lambda: len(admin.tables.copysets) == 2)
+        await admin.accept(accepted)
+        contents = {path: admin.damaged("efgh", "." if path == accepted else "!") for path in ("/v", "/copy")}
+        machines = admin.world.chunkservers
+        _survivor, *others = (each for each in machines if each not in admin.lost_machines)
+        disks = [each.host.member_id for each in others]
+        admin.lost_machines += others
+        for machine in others:
+            admin.world.kill(machine.process, power=True)
+        await declare_lost(admin, disks)
+        await admin.until("the rest is rescued", lambda: admin.tables.rescued_volumes and not admin.tables.rescuing)
+        await admin.expect(contents)
+        await admin.flatten("/copy")
+        source = admin.world.term().namespace.find("/v", 0).id
+        for name in ("/v@old", "/v@new", "/v"):
+            await admin.delete(name)
+        await admin.until("the source is removed", lambda: source not in admin.tables.entries)
+        await admin.expect({"/copy": contents["/copy"]})
+
+    monkeypatch.setattr(volumes, "_CONCURRENT_VOLUMES", 1)
+    run(scenario)
 
 
 @pytest.mark.slow

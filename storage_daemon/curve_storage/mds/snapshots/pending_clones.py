@@ -129,6 +129,7 @@ class PendingClones:
             return
         done = PendingClone(*entry.last_source, entry.first_serial)
         sources = self._tables.segments_at(done.volume, done.sn)
+        present = self._tables.segments_of(entry.id)
 
         async def send(key: CopysetKey, request: CloneRequest) -> None:
             # The successor of a lost copyset has neither the snapshot nor any data to clone.
@@ -136,7 +137,9 @@ class PendingClones:
                 await self._caller.request_all(MessageType.CLONE, {key: request}, timeout)
 
         async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
-            requests = _clone_requests(entry.id, done, (sources[index] for index in indices))
+            # If only the source's loss has been accepted, it is in a successor where the clone must get no chunks.
+            placed = (replace(sources[each], copysets=present[each].copysets) for each in indices if each in present)
+            requests = _clone_requests(entry.id, done, placed)
             await gather_all([send(key, each) for key, each in requests.items() if key in self._tables.rescuing])
 
     async def _prepare_copysets(self, entry: EntryRecord, timeout: float) -> None:
