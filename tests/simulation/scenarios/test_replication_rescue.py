@@ -1,10 +1,14 @@
 """Test replication across a rescue at either site, in which the survivor has missed writes."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.client import metadata_backup
 from curve_storage.errors import Unavailable
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.standby_content import AtPoint
@@ -14,6 +18,7 @@ from curve_storage.snapshotclone.replication import absence, blocks
 from curve_storage.snapshotclone.replication.format import Changes
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.units import GiB, MiB
+from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.two_sites import NAME, Site, sites
 from tests.simulation.scenarios.test_replication import (
     FIRST,
@@ -21,6 +26,7 @@ from tests.simulation.scenarios.test_replication import (
     THIRD,
     heal,
     lose_snapshot,
+    read_diverged,
     replicating,
     write_at_once,
 )
@@ -35,8 +41,8 @@ def stop_survivor(site: Site) -> None:
     site.world.kill(site.world.chunkservers[0].process, power=True)
 
 
-def rescue(site: Site) -> None:
-    """Erase the other two disks, start the survivor, and wait until the pool is rescued."""
+def rescue(site: Site, metadata: dict[str, bytes] | None = None) -> None:
+    """Erase the other two disks, start the survivor, restore `metadata` if given, and wait for the rescue."""
     survivor, *others = site.world.chunkservers
     for machine in others:
         site.world.kill(machine.process, power=True)
@@ -46,6 +52,9 @@ def rescue(site: Site) -> None:
     for machine in (survivor, *others):
         machine.process.start()
     site.sleep(3)
+    if metadata:
+        site.do(retry_until_ready(lambda: metadata_backup.load(site.admin.mds, metadata, force=True)))
+        site.until(lambda: (term := site.world.term()) and "inventory" in term.restore.status)
     site.call(site.admin.mds.topology.Rescue, mds_pb2.RescueRequest(disks=[each.process.name for each in others]))
     site.until(lambda: all(each.epoch > EPOCH_JUMP and not each.rescue for each in site.admin.tables.copysets.values()))
 
@@ -70,6 +79,24 @@ def expect_next_point(standby: Site, contents: dict[str, str]) -> None:
     last = standby.status().last_point.snapshot
     standby.until(lambda: standby.status().last_point.snapshot != last)
     assert standby.read_point() == contents
+
+
+@contextmanager
+def paused_uploads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[blocks.Batch]]:
+    """Let uploads read their changes only after this context, and yield the growing list of those that wait."""
+    waiting: list[blocks.Batch] = []
+    is_paused = True
+    read = blocks.read
+
+    async def read_after_pause(reader: SnapshotReader, batch: blocks.Batch) -> Changes:
+        waiting.append(batch)
+        while is_paused:
+            await asyncio.sleep(0.5)
+        return await read(reader, batch)
+
+    monkeypatch.setattr(blocks, "read", read_after_pause)
+    yield waiting
+    is_paused = False
 
 
 def test_rescued_primary_gets_its_lost_writes_back_after_a_failover() -> None:
@@ -132,23 +159,12 @@ def test_planned_move_does_not_continue_from_a_final_point_that_a_rescue_has_dam
 
 def test_upload_that_a_rescue_interrupts_does_not_reach_the_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     with replicating(chunkservers=3, interval=3600) as (a, b):
-        waiting: list[blocks.Batch] = []
-        is_rescued = False
-        read = blocks.read
-
-        async def read_after_rescue(reader: SnapshotReader, batch: blocks.Batch) -> Changes:
-            waiting.append(batch)
-            while not is_rescued:
-                await asyncio.sleep(0.5)
-            return await read(reader, batch)
-
         stop_survivor(a)
-        monkeypatch.setattr(blocks, "read", read_after_rescue)
-        write_at_once(a, SECOND)
-        a.until(lambda: len(waiting) == 2)
-        last = b.status().last_point.snapshot
-        rescue(a)
-        is_rescued = True
+        with paused_uploads(monkeypatch) as waiting:
+            write_at_once(a, SECOND)
+            a.until(lambda: len(waiting) == 2)
+            last = b.status().last_point.snapshot
+            rescue(a)
         a.sleep(40)
         assert b.status().last_point.snapshot == last
         assert "curve rescue --accept" in a.status().message
@@ -300,17 +316,122 @@ def test_point_from_before_a_rescue_is_not_sent_after_an_outage_of_the_store() -
         assert {key: b.do(b.admin.read(path)) for key, path in copies.items()} == SECOND
 
 
-def test_upload_from_before_a_rescue_stays_on_offer_after_a_restart() -> None:
+@pytest.mark.parametrize("event", ["restart", "shortage of space", "restore of the metadata"])
+def test_upload_from_before_a_rescue_stays_on_offer(event: str) -> None:
     with replicating(chunkservers=3, interval=3600) as (a, b):
         b.stop()
+        backup = a.admin.back_up_metadata()
         stop_survivor(a)
         write_at_once(a, SECOND)
         a.until(a.data_objects)
         a.sleep(3)
         a.stop()
-        rescue(a)
+        rescue(a, backup if event == "restore of the metadata" else None)
         a.start()
+        if event == "shortage of space":
+            a.status()
+            a.service.manager._runners[NAME].report_shortage("a disk is nearly full")
+            a.until(lambda: not a.snapshots())
         a.sleep(8)
         b.start()
         b.promote(force=True)
         assert b.read() == SECOND
+
+
+def test_upload_from_before_a_rescue_is_received_although_the_primary_has_lost_its_base() -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        backup = a.admin.back_up_metadata()
+        stop_survivor(a)
+        write_at_once(a, SECOND)
+        a.wait_for_point(**SECOND)
+        a.until(lambda: not a.data_objects())
+        b.stop()
+        write_at_once(a, THIRD)
+        a.until(a.data_objects)
+        a.sleep(3)
+        a.stop()
+        rescue(a, backup)
+        a.start()
+        a.sleep(8)
+        b.start()
+        b.wait_for_point(**THIRD)
+        # The primary has never heard of these writes, so the standby keeps them even after the acceptance.
+        accept(a)
+        b.sleep(40)
+        b.wait_for(pb.PHASE_FAILING, "demote this one with --force")
+        b.demote(force=True)
+        b.wait_for_point(**a.read())
+        assert read_diverged(b) == THIRD
+
+
+def test_upload_that_spans_a_rescue_and_its_acceptance_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        stop_survivor(a)
+        with paused_uploads(monkeypatch) as waiting:
+            write_at_once(a, SECOND)
+            a.until(lambda: len(waiting) == 2)
+            rescue(a)
+            a.write(**THIRD)
+            accept(a)
+        expect_next_point(b, THIRD)
+
+
+def test_outdated_point_is_not_sent_while_a_backup_reads_it() -> None:
+    with replicating(chunkservers=3) as (a, b):
+        stop_survivor(a)
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
+        copies = {key: b.path(key) for key in SECOND}
+        rescue(a)
+        a.until(lambda: "curve rescue --accept" in a.status().message)
+        points = get_local(a).points
+        snapshot, _ = points[max(points)].snapshots.values()
+        tasks = a.service.context.table.tasks
+        tasks["backup"] = SimpleNamespace(source=snapshot, ended=False)
+        replace_volumes(a, THIRD)
+        accept(a)
+        a.sleep(20)
+        del tasks["backup"]
+        b.wait_for_point(**THIRD)
+        assert {key: b.do(b.admin.read(path)) for key, path in copies.items()} == SECOND
+
+
+def test_old_state_of_the_standby_does_not_let_a_rescued_primary_overwrite_it() -> None:
+    with sites(chunkservers=3) as (a, b):
+        b.apply(pb.ROLE_STANDBY)
+        b.until(lambda: b.store.objects)
+        without_points = dict(b.store.objects)
+        a.do(a.admin.create("/data", "aaaa"))
+        a.apply(pb.ROLE_PRIMARY, "data", interval_seconds=2)
+        b.wait_for_point(data="aaaa")
+        stop_survivor(a)
+        a.write(data="bbbb")
+        b.wait_for_point(data="bbbb")
+        rescue(a)
+        a.until(lambda: "curve rescue --accept" in a.status().message)
+        a.store.objects.update(without_points)
+        a.sleep(30)
+        assert b.read_point() == {"data": "bbbb"}
+
+
+def test_offer_whose_repair_spans_a_rescue_is_not_announced_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        stop_survivor(a)
+        write_at_once(a, SECOND)
+        a.wait_for_point(**SECOND)
+        a.until(lambda: not a.data_objects())
+        b.stop()
+        write_at_once(a, THIRD)
+        a.until(a.data_objects)
+        a.sleep(3)
+        for name in a.data_objects():
+            del a.store.objects[name]
+        with paused_uploads(monkeypatch) as waiting:
+            b.start()
+            a.until(lambda: len(waiting) == 2)
+            rescue(a)
+        # The standby forgets that it has reported the damage.
+        b.stop()
+        b.start()
+        b.sleep(40)
+        assert b.read_point() == SECOND

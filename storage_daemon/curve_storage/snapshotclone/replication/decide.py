@@ -35,6 +35,7 @@ from curve_storage.snapshotclone.replication.actions import (
 )
 from curve_storage.snapshotclone.replication.format import Offer, State
 from curve_storage.snapshotclone.replication.offers import (
+    can_apply,
     find_acceptable,
     find_common,
     find_incoming,
@@ -58,6 +59,9 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if unneeded := _find_unneeded(site, peer):
         return DeletePoints(unneeded)
     send = find_outgoing(own, peer)
+    # After a rescue, an upload may be the only copy of its writes, so it stays even if this site has lost the point.
+    if site.is_rescued and own.offer and peer and can_apply(peer, own.offer):
+        send = Send(own.offer.point, own.offer.base)
     # An offer is announced only while it is exactly what the peer needs. Otherwise it is withdrawn.
     is_sent = _is_uploaded(send, own.offer)
     state = own if is_sent else replace(own, offer=None)

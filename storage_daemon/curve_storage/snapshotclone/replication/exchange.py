@@ -34,7 +34,7 @@ class Exchange:
     Attributes:
         peer: The other site's state as it was last read, without the keys that this site has retired.
         read_error: Why the latest attempt to read it has failed, in which case `peer` is an earlier state.
-        uploaded: This site's last finished upload. It is known even while it is not announced, as during a repair.
+        uploaded: This site's last finished upload. It is known even while it is not announced, until a repair begins.
         damage: The object of the peer's offer that this site could not read, and asks the peer to upload again.
     """
 
@@ -134,6 +134,8 @@ class Exchange:
 
     async def _delete_unneeded_uploads(self, state: State) -> None:
         """Delete all uploaded objects except those of the offer that the peer needs next."""
+        if state.offer:
+            return
         needed = offers.find_outgoing(replace(state, offer=self.uploaded), self.peer)
         needed_id = format.derive_id(needed.point, needed.base) if needed else None
         if self.uploaded is None or self.uploaded.id != needed_id:

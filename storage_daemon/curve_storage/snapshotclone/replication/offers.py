@@ -54,13 +54,19 @@ def find_incoming(own: State, peer: State | None) -> Offer | None:
 
 
 def find_acceptable(site: Site, peer: State | None) -> Offer | None:
-    """Return the incoming offer if this standby has its base, awaits no repair of it, and loses no writes by it."""
-    own = site.state
-    offer = find_incoming(site.state, peer)
-    usable_bases = () if own.needs_full_copy else own.points
-    if offer is None or offer.base not in (None, *usable_bases) or _find_open_damage(own, offer):
+    """Return the other site's offer if this site can apply it, and loses no writes by it."""
+    offer = peer.offer if peer else None
+    if offer is None or not can_apply(site.state, offer):
         return None
-    return None if find_unsafe_point(site, peer) else offer
+    # An offer includes the writes of its base, even if the other site has lost that point since.
+    return offer if find_unsafe_point(site, peer) in (None, offer.base) else None
+
+
+def can_apply(state: State, offer: Offer) -> bool:
+    """Return whether a site is a standby that has only older points, has the offer's base, and awaits no repair."""
+    usable_bases = () if state.needs_full_copy else state.points
+    is_needed = state.role == "standby" and is_newer(offer.point, state)
+    return is_needed and offer.base in (None, *usable_bases) and not _find_open_damage(state, offer)
 
 
 def find_unsafe_point(site: Site, peer: State | None) -> PointId | None:

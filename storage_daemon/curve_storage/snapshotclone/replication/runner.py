@@ -119,11 +119,6 @@ class Runner:
         return self.peer is not None and self.peer.needs_full_copy
 
     @property
-    def _peer_has_data(self) -> bool:
-        """Whether the peer has something to lose. If not, a rescue does not hold up its first copy."""
-        return self.peer is not None and bool(self.peer.points or self.peer.incomplete)
-
-    @property
     def _seconds_until_due(self) -> float:
         return self._schedule.seconds_until_due(self.local.record.settings.interval_seconds)
 
@@ -176,7 +171,7 @@ class Runner:
             is_deleting=record.settings.is_deleting,
             busy_points=site_facts.find_busy_points(local),
             unsendable_points=self.absences.find_unsendable(self._base, is_full_copy=self._peer_needs_full_copy)
-            | (site_facts.find_outdated_points(local) if self._peer_has_data else frozenset()),
+            | site_facts.find_outdated_points(local),
             has_unavailable_volume=not self.absences.refusals.keys().isdisjoint(record.active),
             # The replication *holds* a volume, as at a standby, so that no node can write to it.
             is_held=any(map(local.is_held, record.members)),
@@ -185,6 +180,7 @@ class Runner:
             is_demotion_interrupted=site_facts.is_demotion_interrupted(local),
             has_lost_volume=site_facts.has_lost_volume(local),
             is_empty=not volumes,
+            is_rescued=bool(local.rescued),
             is_due=self._seconds_until_due <= 0,
             is_short_of_space=self.is_short_of_space,
             may_try_last_offer=self._may_try_last_offer and not self.exchange.read_error,
@@ -386,7 +382,7 @@ class Runner:
                 self._schedule.note_taken(began)
             case actions.Send():
                 sent = local.points[action.point]
-                self._check_rescue_accepted(sent)
+                site_facts.check_not_rescued(local, sent)
                 self.exchange.check_read()
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
@@ -394,10 +390,12 @@ class Runner:
                 # `repaired` is set if the last upload answered a report of damage. After a second report, the sender
                 # distrusts the volume's remaining objects too.
                 was_repaired = bool(self.exchange.uploaded and self.exchange.uploaded.repaired)
+                # A repair changes the offer's objects, so it must not be announced again before the check below.
+                self.exchange.uploaded = None
                 offer = await sender.send(action, was_repaired=was_repaired)
                 # An upload waits during an outage, so it may have read its remainder from the survivor of a rescue.
                 await local.observe()
-                self._check_rescue_accepted(sent)
+                site_facts.check_not_rescued(local, sent)
                 self.exchange.uploaded = offer
             case actions.Publish(state):
                 await self.exchange.publish(state)
@@ -431,10 +429,6 @@ class Runner:
                 await local.context.site_keys.note(local.name, None)
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
-
-    def _check_rescue_accepted(self, point: Point) -> None:
-        if self._peer_has_data:
-            site_facts.check_rescue_accepted(self.local, point)
 
     def _confirm_if_idle(self, reading: Reading) -> bool:
         """Confirm the newest point if both sites have it and a new one would equal it. Return whether that is so."""

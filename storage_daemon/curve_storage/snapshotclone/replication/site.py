@@ -34,6 +34,7 @@ class Site:
         has_lost_volume: At a standby, the newest point was complete once, but a volume has been lost together with its
             snapshot. The remaining snapshots of that point have newer data than the head.
         is_empty: It has no volumes.
+        is_rescued: The rescue of one of its volumes has not been accepted.
         is_due: It is time for the next point.
         is_short_of_space: Its points take space that applications need.
         may_try_last_offer: A forced promotion has not tried to receive the other site's last upload yet.
@@ -53,6 +54,7 @@ class Site:
     is_demotion_interrupted: bool = False
     has_lost_volume: bool = False
     is_empty: bool = False
+    is_rescued: bool = False
     is_due: bool = False
     is_short_of_space: bool = False
     may_try_last_offer: bool = False

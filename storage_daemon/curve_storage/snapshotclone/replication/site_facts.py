@@ -82,13 +82,20 @@ def find_outdated_points(local: LocalVolumes) -> frozenset[PointId]:
     )
 
 
-def check_rescue_accepted(local: LocalVolumes, point: Point) -> None:
+def check_not_rescued(local: LocalVolumes, point: Point) -> None:
     """Refuse to send a point that may have lost writes in a rescue, because the other site may still have those."""
     if rescued := [each.volume_path for each in point.snapshots.values() if each.volume_id in local.rescued]:
         raise FailedPrecondition(
             "cannot send a recovery point: the volume was rescued, and the other site may have writes that it lacks",
             where=rescued[0],
             todo="Fail over to the other site, or check the volume and run: curve rescue --accept",
+        )
+    # Such a point is normally deleted instead, but a backup may be reading it, or its upload may have begun earlier.
+    if point.label.id in find_outdated_points(local):
+        raise FailedPrecondition(
+            "cannot send a recovery point: it was taken before a rescue was accepted",
+            where=local.snapshot_name(point.label.id),
+            todo="Wait for the next point, which is taken as soon as no backup or copy reads this one",
         )
 
 
