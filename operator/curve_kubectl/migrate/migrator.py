@@ -214,7 +214,8 @@ class Migrator:
 
         users = list_users(observed.pods)
         found = find_migration(observed.labelled)
-        pod = observed.temporary_pods.get(found.migration.pod) if found else None
+        # The pod of the first pass does not end by itself.
+        pod = observed.temporary_pods.get(found.migration.pod) if found and not found.migration.is_in_service else None
         running = [pod] if pod and phase_of(pod) == "Running" else []
         if not (users or running):
             return False
@@ -254,9 +255,12 @@ class Migrator:
     def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
         nodes = select_nodes(self._user.list(Node), found.source, found.migration)
         driver = self._user.get(CSIDriver, found.source.driver) if found.source.driver else None
+        asked = nodes
         if driver and driver.spec.attach_required:
-            return [NodeReport(each) for each in nodes]
-        return self._user.call(lambda kube: _ask_kubelets(kube, nodes))
+            # The first pass keeps the source in use on its node, so that status says nothing about other pods there.
+            asked = [each for each in nodes if found.migration.is_in_first_pass and each.name == found.migration.node]
+        reports = {each.node.name: each for each in self._user.call(lambda kube: _ask_kubelets(kube, asked))}
+        return [reports.get(each.name, NodeReport(each)) for each in nodes]
 
     def observe(self) -> Observed:
         """Read the Kubernetes objects that the migration involves. Raises CurveError.

@@ -6,7 +6,8 @@ PVC's old PersistentVolume, has confirmed that nothing there can write to it, or
 
 If Kubernetes attaches the source, a node's status lists it as in use until it is unmounted everywhere on the node. The
 next pod then gets a new mount, and not one that may have lost its device. Kubernetes does not track other volumes, such
-as NFS exports or directories, so the kubelets are asked which pods they run.
+as NFS exports or directories, so the kubelets are asked which pods they run. So is the kubelet of the first pass,
+which must not end before the application has.
 
 No list of the application's nodes is kept, because a pod can be deleted before a command has seen it.
 """

@@ -97,6 +97,9 @@ def _plan_in_service(
         pod = observed.temporary_pods.get(migration.pod)
         # A pod that reports has deleted the state of an earlier one, which may have missed changes.
         is_watching = pod is not None and phase_of(pod) == "Running" and not pod.is_deleting and observed.pod_report
+        # A pod that was deleted by force may still write, and the first pass must outlast that too.
+        if is_watching and (step := release.await_release(request, observed, source, migration)):
+            return step
         return take_source(request, source, replace(migration, has_watched_stop=bool(is_watching)))
     waiting = Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
     # It is too late to begin a first pass. One that is running must outlast these pods, to see their last changes.

@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -326,6 +326,28 @@ def test_first_pass_reads_through_a_second_volume_while_the_claim_stays_bound(te
     tenant.plugin.run("migrate", "pvc/data", "--cancel")
     tenant.assert_uses("other", "Delete")
     wait_until(lambda: not tenant.kubectl.objects("pv", f"--selector={MIGRATION_KEY}={tenant.move.key}"), 60)
+
+
+@contextmanager
+def running_application(tenant: Tenant, *, attaches: bool) -> Iterator[None]:
+    """Run a pod with the PVC on the first of two nodes, whose kubelets do not answer."""
+    tenant.kubectl.run("label", "namespace", tenant.name, "pod-security.kubernetes.io/enforce-")
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]
+    pod = item("Pod", f"{tenant.name}/app", spec={**tenant.move.pod_spec, "volumes": volumes, "nodeName": "n1"})
+    driver = item("CSIDriver", DRIVER, STORAGE, spec={"attachRequired": attaches})
+    tenant.plane.apply(item("ServiceAccount", f"{tenant.name}/default"), item("Node", "n1"), item("Node", "n2"), driver)
+    try:
+        tenant.plane.apply(pod)
+        set_status(tenant.plane, {"phase": "Running"}, "pod", "-n", tenant.name, "app")
+        yield
+    finally:
+        tenant.kubectl.run("delete", "node/n1", "node/n2", f"csidriver/{DRIVER}")
+
+
+def test_kubelet_of_the_first_pass_is_asked_although_the_volume_is_attached(tenant: Tenant) -> None:
+    with running_application(tenant, attaches=True):
+        step = tenant.take_steps(tenant.move, until=lambda step: "the node" in step.message or "copies" in step.message)
+    assert "node n1" in step.message and "its kubelet does not say" in step.warning
 
 
 def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_tool(tenant: Tenant) -> None:

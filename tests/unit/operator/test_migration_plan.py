@@ -958,6 +958,20 @@ def test_writer_that_outlives_its_pod_delays_the_last_pass(cause: str, is_seen: 
     cluster.assert_intact("block", volumes=2)
 
 
+def test_first_pass_outlasts_a_pod_that_was_deleted_by_force() -> None:
+    cluster = in_service()
+    command = Command(cluster, MOVE)
+    command.run(15)
+    pod = find_migration(cluster.observe().labelled)[1].pod
+    del cluster.objects["app"]
+    cluster.nodes = [NodeReport(node("n1"), [running("shop", "app")])]
+    assert not command.run(5)
+    assert pod in cluster.objects and not find_migration(cluster.observe().labelled)[1].has_watched_stop
+    cluster.nodes = []
+    command.run(until=lambda: command.choose().message == "creating the pod that copies")
+    assert TRUST_OPTION in command.choose().subject["spec"]["containers"][0]["command"]
+
+
 @pytest.mark.parametrize("cause", HOLDERS)
 def test_application_is_not_stopped_while_another_node_would_delay_the_last_pass(cause: str) -> None:
     def choose() -> Step:
