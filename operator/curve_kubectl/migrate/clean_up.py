@@ -14,6 +14,7 @@ and is removed at the end. The temporary objects are kept as follows:
 The source stays bound so that deleting it cannot remove the record. The target's PVC and the pods must be gone before
 the user's PVC switches to the copy, which the pod could otherwise overwrite. After a cancellation, the user's PVC
 returns to the source instead. The pod only reads that volume, so the clean-up can wait until the record is gone.
+The pods of an unguarded source are removed first, or the application could mount it on a second node.
 """
 
 from enum import Enum, auto
@@ -58,6 +59,8 @@ def _list_needed(recorded: RecordedMigration) -> set[str]:
     for_source = {migration.source_claim, migration.alias_volume, migration.alias_claim}
     if _find_stage(recorded) is _Stage.SWITCHING:
         return for_source
+    if _find_stage(recorded) is _Stage.CANCELLED and migration.is_unguarded:
+        return for_source | {migration.target_claim}
     return for_source | {migration.target_claim, migration.pod, migration.binding_pod}
 
 

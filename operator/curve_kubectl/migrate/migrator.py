@@ -35,7 +35,7 @@ from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.checks import find_users
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.release import select_nodes
+from curve_kubectl.migrate.release import is_unguarded, select_nodes
 from curve_kubectl.migrate.state import (
     NodeReport,
     Observed,
@@ -254,13 +254,16 @@ class Migrator:
 
     def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
         nodes = select_nodes(self._user.list(Node), found.source, found.migration)
-        driver = self._user.get(CSIDriver, found.source.driver) if found.source.driver else None
+        driver = self._read_driver(found.source)
         asked = nodes
         if driver and driver.spec.attach_required:
             # The first pass keeps the source in use on its node, so that status says nothing about other pods there.
             asked = [each for each in nodes if found.migration.is_in_first_pass and each.name == found.migration.node]
         reports = {each.node.name: each for each in self._user.call(lambda kube: _ask_kubelets(kube, asked))}
         return [reports.get(each.name, NodeReport(each)) for each in nodes]
+
+    def _read_driver(self, volume: PersistentVolume) -> CSIDriver | None:
+        return self._user.get(CSIDriver, volume.driver) if volume.driver else None
 
     def observe(self) -> Observed:
         """Read the Kubernetes objects that the migration involves. Raises CurveError.
@@ -314,7 +317,11 @@ class Migrator:
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
         if volume := observed.volume_of(claim):
-            observed = replace(observed, source_manifest=self._user.get_manifest(PersistentVolume, volume.name))
+            observed = replace(
+                observed,
+                source_manifest=self._user.get_manifest(PersistentVolume, volume.name),
+                is_unguarded=is_unguarded(volume, self._read_driver(volume), self._user.list(Node)),
+            )
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
         classes = {each.name: each for each in self._user.list(StorageClass)}
         quotas = self._user.list(ResourceQuota)

@@ -15,21 +15,41 @@ No list of the application's nodes is kept, because a pod can be deleted before 
 from collections.abc import Sequence
 
 from curve_kube.objects.core import OUT_OF_SERVICE, Node
-from curve_kube.objects.storage import PersistentVolume
+from curve_kube.objects.storage import CSIDriver, PersistentVolume
 from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request, lacks_node
 from curve_kubectl.migrate.steps import Step
 from curve_operator import names
 from curve_storage.untrusted import shell_word
 
+_SHARED_FILE_DRIVERS = (
+    *("nfs.csi.k8s.io", "smb.csi.k8s.io", "cephfs.csi.ceph.com"),
+    *("efs.csi.aws.com", "file.csi.azure.com", "fs.csi.curve.io"),
+)
+"""The ends of the names of CSI drivers whose volumes several nodes can mount, whatever their access modes say."""
+
+
+def is_unguarded(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequence[Node]) -> bool:
+    """Return whether a pod on a second node could mount the source, and thereby destroy its file system.
+
+    Kubernetes enforces ReadWriteOnce only for volumes that it attaches, and some drivers for iSCSI do without that.
+    """
+    if driver is None or driver.spec.attach_required or source.driver.endswith(_SHARED_FILE_DRIVERS):
+        return False
+    is_shared = {"ReadWriteMany", "ReadOnlyMany"} & set(source.spec.access_modes)
+    return not is_shared and sum(_can_reach(each, source) for each in nodes) > 1
+
+
+def _can_reach(node: Node, source: PersistentVolume) -> bool:
+    required = source.spec.node_affinity.required if source.spec.node_affinity else None
+    return required is None or required.matches(node.name, node.metadata.labels)
+
 
 def select_nodes(nodes: Sequence[Node], source: PersistentVolume, migration: Migration) -> list[Node]:
     """Return the nodes on which a pod could write to the source."""
-    required = source.spec.node_affinity.required if source.spec.node_affinity else None
     return [
         each
         for each in nodes
-        if not each.is_out_of_service
-        if required is None or required.matches(each.name, each.metadata.labels)
+        if not each.is_out_of_service and _can_reach(each, source)
         # Each node has its own directory for such a volume.
         if each.name == migration.node or not lacks_node(source)
     ]

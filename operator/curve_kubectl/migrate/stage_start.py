@@ -71,6 +71,8 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         bool(application_node)
         and request.node in ("", application_node)
         and not request.offline
+        # The application could move to another node, while the first pass keeps the source mounted.
+        and not observed.is_unguarded
         and observed.source_manifest is not None
         and manifests.can_have_alias(observed.source_manifest)
     )
@@ -84,6 +86,7 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         node=request.node or (application_node if has_first_pass or lacks_node(source) else ""),
         is_in_service=bool(checks.find_users(request, observed)),
         has_first_pass=has_first_pass,
+        is_unguarded=observed.is_unguarded,
         attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
     if migration.is_in_service:

@@ -48,6 +48,9 @@ def plan_switch(
     if not is_cancelled and migration.target_claim in observed.temporary:
         name = f"{request.curve_namespace}/{migration.target_claim}"
         return Step("wait", f"waiting until no pod or finalizer holds the temporary PVC {name}")
+    # These pods may have the source mounted on another node than the one on which the application will start.
+    if is_cancelled and migration.is_unguarded and observed.temporary_pods:
+        return wait_for_deletion([f"{request.curve_namespace}/{name}" for name in observed.temporary_pods])
     # The destination was provisioned as writable for the copy, so it gets the PVC's own access modes now.
     modes = {} if is_cancelled else {"accessModes": migration.claim["spec"]["accessModes"]}
     if step := reserve_volume(request, destination, request.namespace, request.name, claim, **modes):

@@ -91,6 +91,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         is_in_service: Whether the PVC still has the source, so that its pods can run.
         has_first_pass: Whether a pod begins to copy while the application runs. It reads through the alias.
         has_watched_stop: Whether that pod was still running when the application had stopped, and so saw every change.
+        is_unguarded: Whether only the order of the pods keeps two nodes from mounting the source. See `release`.
         is_enlarged: Whether the target has been replaced with a larger one, because the files did not fit.
         attributes_class: The VolumeAttributesClass of the new volume, or "".
         destination: The PersistentVolume that the PVC will have, or "" until that is decided.
@@ -107,6 +108,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
     is_in_service: bool = False
     has_first_pass: bool = False
     has_watched_stop: bool = False
+    is_unguarded: bool = False
     is_enlarged: bool = False
     attributes_class: str = ""
     destination: str = ""
@@ -211,6 +213,7 @@ class Observed:
         nodes: The nodes that can reach the source, or None unless a step has asked for them.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
         loses_encryption: Whether the PVC's volume is encrypted, but those of the requested class are not.
+        is_unguarded: Whether only the order of the pods keeps two nodes from mounting the PVC's volume.
     """
 
     claim_manifest: Manifest | None
@@ -229,6 +232,7 @@ class Observed:
     replications: Sequence[CurveReplication] = ()
     drivers: Mapping[str, bool] = field(default_factory=dict)
     loses_encryption: bool = False
+    is_unguarded: bool = False
 
     @cached_property
     def claim(self) -> PersistentVolumeClaim | None:

@@ -350,6 +350,12 @@ def test_kubelet_of_the_first_pass_is_asked_although_the_volume_is_attached(tena
     assert "node n1" in step.message and "its kubelet does not say" in step.warning
 
 
+def test_device_that_two_nodes_could_mount_gets_no_first_pass(tenant: Tenant) -> None:
+    with running_application(tenant, attaches=False):
+        step = tenant.take_steps(tenant.move, until=lambda step: step.action != "patch")
+    assert step.message == "waiting until these pods have been stopped and deleted: app" and not tenant.temporary()
+
+
 def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_tool(tenant: Tenant) -> None:
     def apply(replicas: int, policy: str, *options: str) -> None:
         manifest["spec"] |= {"replicas": replicas, "persistentVolumeClaimRetentionPolicy": {"whenScaled": policy}}

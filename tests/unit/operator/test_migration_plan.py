@@ -21,9 +21,9 @@ from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, ObjectMeta
 from curve_kube.objects.pods import Pod
-from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kube.objects.storage import CSIDriver, DriverSpec, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.release import select_nodes
+from curve_kubectl.migrate.release import is_unguarded, select_nodes
 from curve_kubectl.migrate.state import (
     LIVE_OPTION,
     READY_REPORT,
@@ -98,7 +98,7 @@ class Kubernetes:
         self.objects: dict[str, Object] = {}
         self.stored = {"old": 1}
         self.acknowledged = 1
-        self.copy_fails = self.waits_for_consumer = False
+        self.copy_fails = self.waits_for_consumer = self.is_unguarded = False
         self.needed_size = "0"
         self.deleted_owners: list[str] = []
         self.nodes: list[NodeReport] = []
@@ -138,6 +138,7 @@ class Kubernetes:
         pods = [objects["app"]] if "app" in objects else []
         drivers = {"block": False, "fs": True}
         fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners, "nodes": self.nodes}
+        fields["is_unguarded"] = self.is_unguarded
         copies = [each for each in self.of_kind("Pod") if name_of(each).endswith("-copy")]
         fields["pod_report"] = copies[-1]["status"].get("report", "") if copies else ""
         fields["source_manifest"] = deepcopy(self.volume_of(self.objects.get("data")) or self._find_recorded_source())
@@ -1048,6 +1049,48 @@ def test_source_that_allows_no_first_pass_is_not_mounted_until_its_pods_stop(opt
     cluster.delete("app")
     assert command.run()
     cluster.assert_intact("block", volumes=2)
+
+
+def test_source_is_unguarded_if_nothing_keeps_a_second_node_from_mounting_its_device() -> None:
+    def check(name: str = "iscsi.csi.k8s.io", *, attaches: bool = False, **spec: Any) -> bool:
+        spec = {"csi": {"driver": name}, "accessModes": ["ReadWriteOnce"]} | spec
+        driver = CSIDriver(spec=DriverSpec(attach_required=attaches))
+        return is_unguarded(from_manifest(PersistentVolume, {"spec": spec}), driver, [node("a"), node("b")])
+
+    def on(*names: str) -> Object:
+        term = {"matchExpressions": [{"key": "name", "operator": "In", "values": names}]}
+        return {"required": {"nodeSelectorTerms": [term]}}
+
+    assert check() and check(nodeAffinity=on("a", "b"))
+    assert not check(attaches=True) and not check(nodeAffinity=on("a"))
+    assert not check(accessModes=["ReadWriteMany"]) and not check("rook-ceph.cephfs.csi.ceph.com")
+
+
+@pytest.mark.parametrize("waits_for_consumer", [False, True])
+@pytest.mark.parametrize("steps", range(7))
+def test_unguarded_source_is_never_mounted_while_the_application_can_start(
+    steps: int, waits_for_consumer: bool
+) -> None:
+    def check() -> None:
+        readers = [each for each in cluster.of_kind("Pod") if "old" in each["status"].get("mounted", ())]
+        is_usable = cluster.objects["old"]["spec"]["claimRef"]["name"] == "data"
+        assert not is_usable or all(name_of(each) == "app" for each in readers)
+
+    cluster = in_service()
+    cluster.is_unguarded = True
+    cluster.waits_for_consumer = waits_for_consumer
+    Command(cluster, MOVE).run(15, until=check)
+    del cluster.objects["app"]
+    Command(cluster, MOVE).run(steps, until=check)
+    cancellation = Command(cluster, replace(MOVE, to_class="", cancel=True))
+    # A deleted pod takes its time to end.
+    for _ in range(6):
+        cluster.take(cancellation.choose())
+    assert cancellation.run(until=check)
+    check()
+    cluster.assert_intact(
+        cluster.claim["spec"]["storageClassName"], volumes=1 + (cluster.claim["spec"]["volumeName"] != "old")
+    )
 
 
 def test_files_that_do_not_fit_get_one_larger_volume_while_the_claim_keeps_its_request() -> None:
