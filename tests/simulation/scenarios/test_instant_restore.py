@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -692,6 +693,8 @@ async def test_token_of_a_node_cannot_fill_blocks(admin: Administrator) -> None:
     writer = RestoreWriter(admin.connection, task.volume_id, 10)
     assert all(await writer.list_unrestored(0))
     writer.token = volume._session.token
+    # The writer would otherwise get its own token back after the refusal.
+    writer.renew_or_reopen = AsyncMock()
     with pytest.raises(PermissionDenied):
         await writer.fill_zeros(0, BLOCK_SIZE)
 
