@@ -175,12 +175,15 @@ def build_binding_pod(request: Request, migration: Migration) -> dict[str, Any]:
     The copying pod cannot serve for that. It erases its target, so it is created only when that is known to be new.
     After a first pass, this pod keeps the new volume mounted, which lets the pod of the last pass start sooner.
     """
-    claims = {"target": migration.target_claim}
-    if not migration.has_first_pass:
-        # The scheduler must choose a node that can reach the source too.
-        claims["source"] = migration.source_claim
     command = ["sh", "-c", "trap exit TERM; sleep infinity & wait"] if migration.is_in_first_pass else ["true"]
-    return _build_pod(request, migration, migration.binding_pod, command, claims)
+    pod = _build_pod(request, migration, migration.binding_pod, command, {"target": migration.target_claim})
+    if not migration.has_first_pass:
+        # The scheduler must choose a node that can reach the source too. Another node may still have that mounted, so
+        # no container uses it, and the kubelet leaves it alone.
+        pod["spec"]["volumes"].append(
+            {"name": "source", "persistentVolumeClaim": {"claimName": migration.source_claim}}
+        )
+    return pod
 
 
 def _build_pod(

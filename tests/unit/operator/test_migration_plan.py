@@ -238,7 +238,12 @@ class Kubernetes:
             claims = [self.objects.get(name) for name in self._claims_of(pod)]
             volumes = [self.volume_of(each) for each in claims]
             if all(volumes) and not any("deletionTimestamp" in each["metadata"] for each in claims):
-                mounted = list(map(storage_of, volumes))
+                (container,) = pod["spec"]["containers"]
+                used = {
+                    each["name"] for each in (*container.get("volumeMounts", ()), *container.get("volumeDevices", ()))
+                }
+                declared = zip(pod["spec"]["volumes"], volumes, strict=True)
+                mounted = [storage_of(volume) for each, volume in declared if each["name"] in used]
                 self.update(
                     name_of(pod), status={"phase": "Running", "mounted": mounted, "read": self.stored[mounted[0]]}
                 )
@@ -265,7 +270,11 @@ class Kubernetes:
             self.update(name_of(pod), status={"phase": "Failed" if self.copy_fails else "Succeeded"})
 
     def start_application(self) -> None:
-        spec = {"nodeName": "n1", "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+        spec = {
+            "nodeName": "n1",
+            "containers": [{"name": "app", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+        }
         self.create({"kind": "Pod", "metadata": {"name": "app"}, "spec": spec})
 
     def assert_intact(self, storage_class: str, volumes: int) -> None:
@@ -1091,6 +1100,22 @@ def test_unguarded_source_is_never_mounted_while_the_application_can_start(
     cluster.assert_intact(
         cluster.claim["spec"]["storageClassName"], volumes=1 + (cluster.claim["spec"]["volumeName"] != "old")
     )
+
+
+def test_unguarded_source_is_not_mounted_while_a_pod_that_was_deleted_by_force_still_runs() -> None:
+    def is_mounted() -> bool:
+        return any("old" in each["status"].get("mounted", ()) for each in cluster.of_kind("Pod"))
+
+    cluster = in_service()
+    cluster.is_unguarded = cluster.waits_for_consumer = True
+    command = Command(cluster, MOVE)
+    command.run(5)
+    del cluster.objects["app"]
+    cluster.nodes = [NodeReport(node("n1"), [running("shop", "app")])]
+    assert not command.run(until=is_mounted) and not is_mounted()
+    cluster.nodes = []
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
 
 
 def test_files_that_do_not_fit_get_one_larger_volume_while_the_claim_keeps_its_request() -> None:
