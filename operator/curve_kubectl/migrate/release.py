@@ -31,12 +31,15 @@ _SHARED_FILE_DRIVERS = (
 def is_unguarded(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequence[Node]) -> bool:
     """Return whether a pod on a second node could mount the source, and thereby destroy its file system.
 
-    Kubernetes enforces ReadWriteOnce only for volumes that it attaches, and some drivers for iSCSI do without that.
+    Kubernetes enforces ReadWriteOnce only for volumes that it attaches, and some drivers for iSCSI do without that. Nor
+    does it if the volume also has the mode ReadOnlyMany, although the pods may still mount it for writing.
     """
-    if driver is None or driver.spec.attach_required or source.driver.endswith(_SHARED_FILE_DRIVERS):
+    modes = set(source.spec.access_modes)
+    is_shared = "ReadWriteMany" in modes or modes == {"ReadOnlyMany"} or source.driver.endswith(_SHARED_FILE_DRIVERS)
+    is_enforced = (driver is None or driver.spec.attach_required) and "ReadOnlyMany" not in modes
+    if not source.driver or is_shared or is_enforced:
         return False
-    is_shared = {"ReadWriteMany", "ReadOnlyMany"} & set(source.spec.access_modes)
-    return not is_shared and sum(_can_reach(each, source) for each in nodes) > 1
+    return sum(_can_reach(each, source) for each in nodes) > 1
 
 
 def _can_reach(node: Node, source: PersistentVolume) -> bool:

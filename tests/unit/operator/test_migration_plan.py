@@ -1072,6 +1072,8 @@ def test_source_is_unguarded_if_nothing_keeps_a_second_node_from_mounting_its_de
 
     assert check() and check(nodeAffinity=on("a", "b"))
     assert not check(attaches=True) and not check(nodeAffinity=on("a"))
+    assert all(check(attaches=each, accessModes=["ReadWriteOnce", "ReadOnlyMany"]) for each in (False, True))
+    assert not check(accessModes=["ReadOnlyMany"])
     assert not check(accessModes=["ReadWriteMany"]) and not check("rook-ceph.cephfs.csi.ceph.com")
 
 
