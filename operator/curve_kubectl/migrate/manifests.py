@@ -199,8 +199,9 @@ def _build_pod(
             "runAsUser": 0,
             "runAsGroup": 0,
             "capabilities": {"drop": ["ALL"], "add": list(_CAPABILITIES)},
-            # The source has the SELinux label of the application's pod.
-            "seLinuxOptions": {"type": "spc_t"},
+            # The source has the SELinux label of the application's pod. containerd relabels it with this level, which
+            # every container may use. By default it would choose random categories, and lock out the application.
+            "seLinuxOptions": {"type": "spc_t", "level": "s0"},
         },
     }
     if migration.claim["spec"]["volumeMode"] == "Block":

@@ -968,6 +968,13 @@ def test_writer_that_outlives_its_pod_delays_the_last_pass(cause: str, is_seen: 
     cluster.assert_intact("block", volumes=2)
 
 
+def test_first_pass_does_not_give_the_files_selinux_categories_that_the_application_lacks() -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    (container,) = cluster.objects[find_migration(cluster.observe().labelled)[1].pod]["spec"]["containers"]
+    assert container["securityContext"]["seLinuxOptions"]["level"] == "s0"
+
+
 def test_first_pass_outlasts_a_pod_that_was_deleted_by_force() -> None:
     cluster = in_service()
     command = Command(cluster, MOVE)
