@@ -116,7 +116,9 @@ def _run_rsync(
                 cause = line.strip()
             if any(os.strerror(number) in line for number in (errno.ENOSPC, errno.EDQUOT)):
                 full = line.strip()
-            if any(os.strerror(number) in line for number in (errno.EACCES, errno.EIO)):
+            # Reading the default ACL of a directory fails with EACCES if a file has just replaced it.
+            lasting = (errno.EIO,) if "ACL_TYPE_DEFAULT" in line else (errno.EACCES, errno.EIO)
+            if any(os.strerror(number) in line for number in lasting):
                 denied = line.strip()
     if has_stopped():
         raise Interrupted

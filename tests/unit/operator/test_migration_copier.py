@@ -18,7 +18,7 @@ import pytest
 
 from curve_kubectl.migrate import contents, copier
 from curve_kubectl.migrate.contents import Contents, Interrupted, list_files
-from curve_storage.errors import Corruption, NoSpace
+from curve_storage.errors import Corruption, CurveError, NoSpace
 from curve_storage.units import MiB
 from tests.integration.fs.cluster import until
 
@@ -207,6 +207,22 @@ def test_last_pass_catches_up_with_any_changes_between_live_passes(trees: Trees,
                 chance.choice(changes)(*chance.sample(names, 2))
     copier.copy_tree(trees.source, trees.target, STATE, trust_versions=True)
     trees.assert_equal()
+
+
+def test_only_a_live_pass_tolerates_a_file_that_replaces_a_directory_under_rsync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(error: str, *, is_live: bool) -> None:
+        script = f"echo 'rsync: [sender] {error}: Permission denied (13)'; exit 23"
+        monkeypatch.setattr(copier, "_RSYNC", ("sh", "-c", script))
+        list(copier._run_rsync(tmp_path, tmp_path, is_live=is_live))
+
+    replaced = "get_acl: sys_acl_get_file(./a, ACL_TYPE_DEFAULT)"
+    run(replaced, is_live=True)
+    with pytest.raises(CurveError, match="get_acl"):
+        run(replaced, is_live=False)
+    with pytest.raises(CurveError, match="opendir"):
+        run('opendir "/source/a" failed', is_live=True)
 
 
 @needs_rsync
