@@ -157,7 +157,11 @@ class VolumeRestorer:
         # The mark precedes the segments, because a repeated run would trust their records.
         await context.state.commit(replace(stored, needs_repair=True))
         entry = replace(entry, rescued_epoch=context.next_epoch(max(entry.epoch, entry.rescued_epoch)))
-        return replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
+        return self._as_rescued(entry)
+
+    def _as_rescued(self, entry: EntryRecord) -> EntryRecord:
+        """Return a volume that awaits its repair, and is reported as rescued from the moment that it is served."""
+        return replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, self._context.now_ms()))
 
     async def _update_from_traces(self, entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
         """Return a volume with the newest snapshot number and data key, and ready to repeat an interrupted clone."""
@@ -190,7 +194,7 @@ class VolumeRestorer:
         used = copysets.union(context.tables.copysets_with_layers(entry.id))
         # The backup and the survivors may both lack a segment, so the volume may have used any copyset of its pool.
         if is_rescued := entry.pool in self._rescued_pools or not used.isdisjoint(context.tables.rescuing):
-            entry = replace(entry, needs_repair=True)
+            entry = self._as_rescued(entry)
         if is_rescued or entry.pool in self._pools_with_gaps or is_ambiguous or traces.epoch > entry.epoch:
             entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
             # A new epoch must reach every copyset that has a segment of the volume or of its snapshots (*layers*).
