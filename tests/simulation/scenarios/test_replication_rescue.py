@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -353,7 +354,11 @@ def test_upload_from_before_a_rescue_is_received_although_the_primary_has_lost_i
         rescue(a, backup)
         a.start()
         a.sleep(8)
+        b.store.on_get = lambda name: asyncio.sleep(5 if name.startswith("data-") else 0)
         b.start()
+        b.until(lambda: b.status().peer_role)
+        assert "--force" not in b.status().message
+        heal(b)
         b.wait_for_point(**THIRD)
         # The primary has never heard of these writes, so the standby keeps them even after the acceptance.
         accept(a)
@@ -362,6 +367,33 @@ def test_upload_from_before_a_rescue_is_received_although_the_primary_has_lost_i
         b.demote(force=True)
         b.wait_for_point(**a.read())
         assert read_diverged(b) == THIRD
+
+
+def test_standby_finishes_an_interrupted_upload_whose_point_the_primary_has_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    take_point = LocalVolumes.take_point
+
+    async def fail_at_standby(local: LocalVolumes, *arguments: Any, **options: Any) -> None:
+        if local.record.settings.role == "standby":
+            raise Unavailable("the snapshot took too long")
+        await take_point(local, *arguments, **options)
+
+    with replicating(chunkservers=3, interval=3600) as (a, b):
+        backup = a.admin.back_up_metadata()
+        stop_survivor(a)
+        with monkeypatch.context() as patch:
+            patch.setattr(LocalVolumes, "take_point", fail_at_standby)
+            write_at_once(a, SECOND)
+            b.until(lambda: get_local(b).incomplete)
+            b.stop()
+        # The primary's service keeps running, so it sees the volumes as soon as the restore ends.
+        rescue(a, backup)
+        a.sleep(15)
+        assert a.data_objects()
+        b.start()
+        b.promote(force=True)
+        assert b.read() == SECOND
 
 
 def test_upload_that_spans_a_rescue_and_its_acceptance_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:

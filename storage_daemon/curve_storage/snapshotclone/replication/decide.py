@@ -60,6 +60,7 @@ def decide(site: Site, peer: State | None) -> Action | None:
         return DeletePoints(unneeded)
     send = find_outgoing(own, peer)
     # After a rescue, an upload may be the only copy of its writes, so it stays even if this site has lost the point.
+    # At other times, deleting the point must withdraw the offer, because the standby may have no room for it.
     if site.is_rescued and own.offer and peer and can_apply(peer, own.offer):
         send = Send(own.offer.point, own.offer.base)
     # An offer is announced only while it is exactly what the peer needs. Otherwise it is withdrawn.

@@ -56,10 +56,7 @@ def find_incoming(own: State, peer: State | None) -> Offer | None:
 def find_acceptable(site: Site, peer: State | None) -> Offer | None:
     """Return the other site's offer if this site can apply it, and loses no writes by it."""
     offer = peer.offer if peer else None
-    if offer is None or not can_apply(site.state, offer):
-        return None
-    # An offer includes the writes of its base, even if the other site has lost that point since.
-    return offer if find_unsafe_point(site, peer) in (None, offer.base) else None
+    return offer if offer and can_apply(site.state, offer) and not find_unsafe_point(site, peer) else None
 
 
 def can_apply(state: State, offer: Offer) -> bool:
@@ -75,9 +72,12 @@ def find_unsafe_point(site: Site, peer: State | None) -> PointId | None:
     The standby must not let such a point be overwritten. For example, its head is point 9, and the primary was restored
     from a backup that ends at point 7. The primary does not list point 9, so the standby refuses its offers.
     """
-    safe = set(site.state.preserved)
+    safe: set[PointId | None] = set(site.state.preserved)
     if peer:
         safe.update(peer.points, peer.deleted_points)
+    # Applying an offer keeps the writes of its base and of its point, even if the other site has lost those since.
+    if offer := find_incoming(site.state, peer):
+        safe.update((offer.base, offer.point))
     return next((each for each in (site.state.incomplete, site.state.head) if each and each not in safe), None)
 
 
