@@ -253,7 +253,7 @@ class Migrator:
         return step
 
     def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
-        nodes = select_nodes(self._user.list(Node), found.source, found.migration)
+        nodes = select_nodes(self._user.list(Node), found.source)
         driver = self._read_driver(found.source)
         asked = nodes
         if driver and driver.spec.attach_required:

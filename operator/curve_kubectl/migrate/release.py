@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from curve_kube.objects.core import OUT_OF_SERVICE, Node
 from curve_kube.objects.storage import CSIDriver, PersistentVolume
-from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request, lacks_node
+from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request
 from curve_kubectl.migrate.steps import Step
 from curve_operator import names
 from curve_storage.untrusted import shell_word
@@ -47,15 +47,9 @@ def _can_reach(node: Node, source: PersistentVolume) -> bool:
     return required is None or required.matches(node.name, node.metadata.labels)
 
 
-def select_nodes(nodes: Sequence[Node], source: PersistentVolume, migration: Migration) -> list[Node]:
-    """Return the nodes on which a pod could write to the source."""
-    return [
-        each
-        for each in nodes
-        if not each.is_out_of_service and _can_reach(each, source)
-        # Each node has its own directory for such a volume.
-        if each.name == migration.node or not lacks_node(source)
-    ]
+def select_nodes(nodes: Sequence[Node], source: PersistentVolume) -> list[Node]:
+    """Return the nodes on which a pod could write to the source. Even a hostPath can be on a shared file system."""
+    return [each for each in nodes if not each.is_out_of_service and _can_reach(each, source)]
 
 
 def await_release(request: Request, observed: Observed, source: PersistentVolume, migration: Migration) -> Step | None:

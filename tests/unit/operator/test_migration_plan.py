@@ -29,7 +29,6 @@ from curve_kubectl.migrate.state import (
     READY_REPORT,
     TOO_SMALL_REPORT,
     TRUST_OPTION,
-    Migration,
     NodeReport,
     Observed,
     Request,
@@ -1006,11 +1005,11 @@ def test_application_is_not_stopped_while_another_node_would_delay_the_last_pass
 def test_only_nodes_that_can_reach_the_source_and_are_in_service_are_asked() -> None:
     def select(**spec: Any) -> str:
         source = from_manifest(PersistentVolume, {"spec": spec})
-        return "".join(each.name for each in select_nodes(nodes, source, Migration("", {}, "", node="a")))
+        return "".join(each.name for each in select_nodes(nodes, source))
 
     nodes = [node("a"), node("b"), node("c", spec={"taints": [{"key": OUT_OF_SERVICE}]})]
     term = {"matchExpressions": [{"key": "name", "operator": "In", "values": ["b"]}]}
-    assert select(nfs={}) == "ab" and select(hostPath={}) == "a"
+    assert select(nfs={}) == select(hostPath={}) == "ab"
     assert select(nodeAffinity={"required": {"nodeSelectorTerms": [term]}}) == "b"
 
 
