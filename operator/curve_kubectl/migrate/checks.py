@@ -46,7 +46,7 @@ def find_application_node(request: Request, observed: Observed, source: Persiste
     users = find_users(request, observed)
     nodes = {pod.spec.node_name for pod in observed.pods if pod.name in users and phase_of(pod) == "Running"}
     # Each node has its own directory for such a volume.
-    if lacks_node(source) and len(nodes) > 1:
+    if lacks_node(source, observed.all_nodes) and len(nodes) > 1:
         return ""
     return request.node if request.node in nodes else min(nodes, default="")
 
@@ -92,9 +92,10 @@ def check_start(request: Request, observed: Observed, claim: PersistentVolumeCla
         _check_encryption(request, observed)
         _check_unclaimed_volumes(request, observed)
         _check_size(request, claim, source)
-        if lacks_node(source) and not request.node and not find_application_node(request, observed, source):
+        node = request.node or find_application_node(request, observed, source)
+        if lacks_node(source, observed.all_nodes) and not node:
             raise InvalidArgument(
-                f"cannot copy pv/{source.name}: it is a hostPath volume that does not say which node has its data",
+                f"cannot copy pv/{source.name}: its node affinity does not say which node has its data",
                 todo="Name the node with --node",
             )
     _check_quotas(request, observed, claim)

@@ -200,7 +200,7 @@ class TreeCopy:
         files = self._list(is_live=False)
         if require_files and not files:
             raise FailedPrecondition(
-                "the hostPath volume has no files on this node, so its data is probably on another one",
+                "the old volume has no files on this node, so its data is probably on another one",
                 todo="Cancel the migration, and start it with another --node. If the volume is empty on every node, "
                 "create a new PVC instead",
             )

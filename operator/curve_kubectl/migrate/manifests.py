@@ -24,7 +24,7 @@ from curve_kube.claim_record import ClaimRecord
 from curve_kube.objects.decoding import convert
 from curve_kube.objects.meta import PROVISIONED_BY, Manifest
 from curve_kube.objects.storage import PersistentVolume
-from curve_kubectl.migrate.state import LIVE_OPTION, TRUST_OPTION, Migration, Request, class_of, lacks_node
+from curve_kubectl.migrate.state import LIVE_OPTION, TRUST_OPTION, Migration, Request, class_of
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
@@ -145,14 +145,12 @@ def build_target_claim(request: Request, migration: Migration, source: Persisten
     return _build_claim(metadata, migration, _choose_target_size(migration, source), **spec)
 
 
-def build_copy_pod(
-    request: Request, migration: Migration, source: PersistentVolume, target_name: str
-) -> dict[str, Any]:
-    """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
+def build_copy_pod(request: Request, migration: Migration, target_name: str) -> dict[str, Any]:
+    """Return the manifest of the pod that copies the source to the volume `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target", f"--state=.{migration.prefix}"]
-    # If a hostPath volume does not name its node, the pod may run on the wrong one and see an empty directory there.
+    # If the source does not name its node, the pod may run on the wrong one and see an empty directory there.
     # The option makes the copy fail in that case, instead of migrating the PVC to an empty volume.
-    if lacks_node(source) and not migration.has_first_pass:
+    if migration.lacks_node and not migration.has_first_pass:
         command.append("--require-files")
     if migration.has_watched_stop:
         command.append(TRUST_OPTION)

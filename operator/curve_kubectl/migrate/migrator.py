@@ -317,10 +317,12 @@ class Migrator:
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
         if volume := observed.volume_of(claim):
+            nodes = self._user.list(Node)
             observed = replace(
                 observed,
+                all_nodes=nodes,
                 source_manifest=self._user.get_manifest(PersistentVolume, volume.name),
-                is_unguarded=is_unguarded(volume, self._read_driver(volume), self._user.list(Node)),
+                is_unguarded=is_unguarded(volume, self._read_driver(volume), nodes),
             )
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
         classes = {each.name: each for each in self._user.list(StorageClass)}

@@ -56,7 +56,7 @@ def place(claims: Sequence[str], objects: NamespaceObjects, local: LocalClass) -
         moving = [name for name in claims if name in members]
         for name in moving:
             # Only the user knows which node has the data of such a volume, and the copy must run there.
-            if not nodes[name] and not ((volume := objects.volume_of(name)) and lacks_node(volume)):
+            if not nodes[name] and not ((volume := objects.volume_of(name)) and lacks_node(volume, local.nodes)):
                 nodes[name] = _choose_node(name, workload, members, nodes, objects, local)
         # A replica on replicated storage can still move away from the node.
         bound = [name for name in members if name in moving or _is_of_class(name, objects, local)]

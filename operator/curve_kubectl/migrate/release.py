@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from curve_kube.objects.core import OUT_OF_SERVICE, Node
 from curve_kube.objects.storage import CSIDriver, PersistentVolume
-from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request
+from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request, can_reach
 from curve_kubectl.migrate.steps import Step
 from curve_operator import names
 from curve_storage.untrusted import shell_word
@@ -39,17 +39,12 @@ def is_unguarded(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequ
     is_enforced = (driver is None or driver.spec.attach_required) and "ReadOnlyMany" not in modes
     if not source.driver or is_shared or is_enforced:
         return False
-    return sum(_can_reach(each, source) for each in nodes) > 1
-
-
-def _can_reach(node: Node, source: PersistentVolume) -> bool:
-    required = source.spec.node_affinity.required if source.spec.node_affinity else None
-    return required is None or required.matches(node.name, node.metadata.labels)
+    return sum(can_reach(each, source) for each in nodes) > 1
 
 
 def select_nodes(nodes: Sequence[Node], source: PersistentVolume) -> list[Node]:
     """Return the nodes on which a pod could write to the source. Even a hostPath can be on a shared file system."""
-    return [each for each in nodes if not each.is_out_of_service and _can_reach(each, source)]
+    return [each for each in nodes if not each.is_out_of_service and can_reach(each, source)]
 
 
 def await_release(request: Request, observed: Observed, source: PersistentVolume, migration: Migration) -> Step | None:

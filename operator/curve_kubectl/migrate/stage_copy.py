@@ -176,7 +176,7 @@ def _run_copy(
     if pod is None:
         if step := release.await_release(request, observed, source, migration):
             return step
-        manifest = manifests.build_copy_pod(request, migration, source, target.name)
+        manifest = manifests.build_copy_pod(request, migration, target.name)
         return Step("create", "creating the pod that copies", manifest)
     if pod.metadata.annotations.get(MIGRATION_TARGET_KEY) != target.name:
         return delete_object(pod, "repeating the copy, because the new volume has been replaced")

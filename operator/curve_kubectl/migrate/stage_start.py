@@ -76,6 +76,7 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         and observed.source_manifest is not None
         and manifests.can_have_alias(observed.source_manifest)
     )
+    is_node_unknown = lacks_node(source, observed.all_nodes)
     migration = Migration(
         prefix=f"migrate-{hashlib.sha256(attempt.encode()).hexdigest()[:12]}",
         claim=summarize_claim(observed),
@@ -83,10 +84,11 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         to_class=request.to_class,
         back_to=request.back_to,
         size=request.size,
-        node=request.node or (application_node if has_first_pass or lacks_node(source) else ""),
+        node=request.node or (application_node if has_first_pass or is_node_unknown else ""),
         is_in_service=bool(checks.find_users(request, observed)),
         has_first_pass=has_first_pass,
         is_unguarded=observed.is_unguarded,
+        lacks_node=is_node_unknown,
         attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
     if migration.is_in_service:
@@ -124,7 +126,7 @@ def _build_dry_run(
         manifests.build_final_claim(migration, placeholder),
         *([manifests.build_alias_volume(request, migration, original)] if original else []),
         *build_claims(request, source, migration),
-        manifests.build_copy_pod(request, migration, source, migration.prefix),
+        manifests.build_copy_pod(request, migration, migration.prefix),
     ]
 
 

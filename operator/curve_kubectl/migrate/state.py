@@ -92,6 +92,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         has_first_pass: Whether a pod begins to copy while the application runs. It reads through the alias.
         has_watched_stop: Whether that pod was still running when the application had stopped, and so saw every change.
         is_unguarded: Whether only the order of the pods keeps two nodes from mounting the source. See `release`.
+        lacks_node: Whether the source is a path that may have other data, or none, on each node.
         is_enlarged: Whether the target has been replaced with a larger one, because the files did not fit.
         attributes_class: The VolumeAttributesClass of the new volume, or "".
         destination: The PersistentVolume that the PVC will have, or "" until that is decided.
@@ -109,6 +110,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
     has_first_pass: bool = False
     has_watched_stop: bool = False
     is_unguarded: bool = False
+    lacks_node: bool = False
     is_enlarged: bool = False
     attributes_class: str = ""
     destination: str = ""
@@ -211,6 +213,7 @@ class Observed:
         deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
         source_manifest: The source with all its fields, while an alias may have to be built from it.
         nodes: The nodes that can reach the source, or None unless a step has asked for them.
+        all_nodes: The nodes of the cluster.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
         loses_encryption: Whether the PVC's volume is encrypted, but those of the requested class are not.
         is_unguarded: Whether only the order of the pods keeps two nodes from mounting the PVC's volume.
@@ -230,6 +233,7 @@ class Observed:
     classes: Mapping[str, StorageClass] = field(default_factory=dict)
     quotas: Sequence[ResourceQuota] = ()
     replications: Sequence[CurveReplication] = ()
+    all_nodes: Sequence[Node] = ()
     drivers: Mapping[str, bool] = field(default_factory=dict)
     loses_encryption: bool = False
     is_unguarded: bool = False
@@ -278,9 +282,19 @@ def has_existed_before_claim(volume: PersistentVolume) -> bool:
     return BOUND_BY_CONTROLLER in volume.metadata.annotations
 
 
-def lacks_node(volume: PersistentVolume) -> bool:
-    """Return whether a PersistentVolume is a hostPath volume without node affinity, so that its node is unknown."""
-    return volume.spec.host_path is not None and volume.spec.node_affinity is None
+def can_reach(node: Node, volume: PersistentVolume) -> bool:
+    required = volume.spec.node_affinity.required if volume.spec.node_affinity else None
+    return required is None or required.matches(node.name, node.metadata.labels)
+
+
+def is_path_on_node(volume: PersistentVolume) -> bool:
+    return volume.spec.host_path is not None or volume.spec.local is not None
+
+
+def lacks_node(volume: PersistentVolume, nodes: Sequence[Node]) -> bool:
+    """Return whether a PersistentVolume is a path on a node, but its affinity does not say on which of the `nodes`."""
+    is_ambiguous = volume.spec.node_affinity is None or sum(can_reach(each, volume) for each in nodes) > 1
+    return is_path_on_node(volume) and is_ambiguous
 
 
 def is_being_reclaimed(volume: PersistentVolume) -> bool:

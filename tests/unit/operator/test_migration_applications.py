@@ -175,8 +175,12 @@ def test_repeated_command_keeps_the_nodes_that_it_has_recorded() -> None:
     assert "".join(place(WEB, objects, local_class(a="2Gi", b="9Gi")).values()) == "abab"
 
 
-def test_no_node_is_guessed_for_a_directory_that_could_be_on_any() -> None:
-    directory = from_manifest(PersistentVolume, {"spec": {"hostPath": {}, "capacity": {"storage": "1Gi"}}})
+ANY_NODE = {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "node", "operator": "Exists"}]}]}}
+
+
+@pytest.mark.parametrize("spec", [{"hostPath": {}}, {"local": {}, "nodeAffinity": ANY_NODE}])
+def test_no_node_is_guessed_for_a_directory_that_could_be_on_any(spec: dict[str, Any]) -> None:
+    directory = from_manifest(PersistentVolume, {"spec": {**spec, "capacity": {"storage": "1Gi"}}})
     objects = replace(namespace([web()], WEB), volumes=dict.fromkeys(WEB, directory))
     assert place(WEB, objects, local_class(a="9Gi", b="9Gi")) == dict.fromkeys(WEB, "")
 

@@ -944,6 +944,28 @@ def running(namespace: str, name: str) -> KubeObject:
     return KubeObject(ObjectMeta(name=name, namespace=namespace, uid="deleted"))
 
 
+def on(*names: str) -> Object:
+    term = {"matchExpressions": [{"key": "name", "operator": "In", "values": names}]}
+    return {"required": {"nodeSelectorTerms": [term]}}
+
+
+@pytest.mark.parametrize("kind", ["hostPath", "local"])
+def test_directory_whose_affinity_allows_several_nodes_is_copied_only_on_that_of_the_application(kind: str) -> None:
+    def plan_pod() -> Any:
+        observed = cluster.observe(all_nodes=[node("n1"), node("n2")])
+        return choose_step(replace(MOVE, offline=True), observed, is_new_command=True).planned[-1]["spec"]
+
+    cluster = Kubernetes()
+    cluster.update("old", spec={kind: {"path": "/data"}, "nodeAffinity": on("n1", "absent")})
+    assert "--require-files" not in plan_pod()["containers"][0]["command"]
+    cluster.update("old", spec={"nodeAffinity": on("n1", "n2")})
+    with pytest.raises(CurveError, match="Name the node"):
+        plan_pod()
+    cluster.start_application()
+    cluster.settle()
+    assert "n1" in str(plan_pod()["affinity"]) and "--require-files" in plan_pod()["containers"][0]["command"]
+
+
 HOLDERS = {
     "does not say which pods it runs: timeout.*kubectl taint node n2": NodeReport(node(), error="timeout"),
     "still runs these deleted pods: app": NodeReport(node(), [running("shop", "app")]),
@@ -1071,10 +1093,6 @@ def test_source_is_unguarded_if_nothing_keeps_a_second_node_from_mounting_its_de
         spec = {"csi": {"driver": name}, "accessModes": ["ReadWriteOnce"]} | spec
         driver = CSIDriver(spec=DriverSpec(attach_required=attaches))
         return is_unguarded(from_manifest(PersistentVolume, {"spec": spec}), driver, [node("a"), node("b")])
-
-    def on(*names: str) -> Object:
-        term = {"matchExpressions": [{"key": "name", "operator": "In", "values": names}]}
-        return {"required": {"nodeSelectorTerms": [term]}}
 
     assert check() and check(nodeAffinity=on("a", "b"))
     assert not check(attaches=True) and not check(nodeAffinity=on("a"))
