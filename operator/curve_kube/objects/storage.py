@@ -75,6 +75,7 @@ class VolumeSpec(Record, frozen=True):
     csi: CsiSource | None = None
     host_path: Present | None = None
     local: Present | None = None
+    nfs: Present | None = None
     node_affinity: VolumeAffinity | None = None
     claim_ref: ObjectReference | None = None
     capacity: StorageAmount = field(default_factory=StorageAmount)

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from curve_kube.objects.core import OUT_OF_SERVICE, Node
 from curve_kube.objects.storage import CSIDriver, PersistentVolume
-from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request, can_reach
+from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request, can_reach, is_path_on_node
 from curve_kubectl.migrate.steps import Step
 from curve_operator import names
 from curve_storage.untrusted import shell_word
@@ -37,7 +37,7 @@ def is_unguarded(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequ
     modes = set(source.spec.access_modes)
     is_shared = "ReadWriteMany" in modes or modes == {"ReadOnlyMany"} or source.driver.endswith(_SHARED_FILE_DRIVERS)
     is_enforced = (driver is None or driver.spec.attach_required) and "ReadOnlyMany" not in modes
-    if not source.driver or is_shared or is_enforced:
+    if is_path_on_node(source) or source.spec.nfs is not None or is_shared or is_enforced:
         return False
     return sum(can_reach(each, source) for each in nodes) > 1
 

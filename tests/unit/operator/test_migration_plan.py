@@ -1098,6 +1098,8 @@ def test_source_is_unguarded_if_nothing_keeps_a_second_node_from_mounting_its_de
     assert not check(attaches=True) and not check(nodeAffinity=on("a"))
     assert all(check(attaches=each, accessModes=["ReadWriteOnce", "ReadOnlyMany"]) for each in (False, True))
     assert not check(accessModes=["ReadOnlyMany"])
+    in_tree: Object = {"csi": None, "attaches": True, "accessModes": ["ReadWriteOnce", "ReadOnlyMany"]}
+    assert [kind for kind in ("iscsi", "nfs", "hostPath", "local") if check(**in_tree | {kind: {}})] == ["iscsi"]
     assert not check(accessModes=["ReadWriteMany"]) and not check("rook-ceph.cephfs.csi.ceph.com")
 
 
