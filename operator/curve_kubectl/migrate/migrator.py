@@ -35,7 +35,7 @@ from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.checks import find_users
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.release import is_unguarded, select_nodes
+from curve_kubectl.migrate.release import explain_silent_node, is_unguarded, select_nodes
 from curve_kubectl.migrate.state import (
     NodeReport,
     Observed,
@@ -248,9 +248,23 @@ class Migrator:
                 except CurveError as error:
                     return Step("wait", "waiting for the list of the nodes:", warning=str(error))
                 step = choose(replace(observed, nodes=nodes))
+            if step.action == "wait" and not step.warning:
+                step = replace(step, warning=self._explain_stuck_pod(observed))
             self._is_new_command = False
             self.has_first_pass = found.migration.has_first_pass
         return step
+
+    def _explain_stuck_pod(self, observed: Observed) -> str:
+        """Return the remedy if a node that is not ready holds up the deletion of a pod with the PVC's data, or ""."""
+        users = find_users(self.request, observed)
+        pods = [*observed.temporary_pods.values(), *(each for each in observed.pods if each.name in users)]
+        for name in sorted({each.spec.node_name for each in pods if each.is_deleting and each.spec.node_name}):
+            # This only explains a wait, so its failure must not end the command.
+            with suppress(CurveError):
+                node = self._user.get(Node, name)
+                if node and not (node.is_ready or node.is_out_of_service):
+                    return f"(the node {name} is not ready) {explain_silent_node(node)}"
+        return ""
 
     def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
         nodes = select_nodes(self._user.list(Node), found.source)

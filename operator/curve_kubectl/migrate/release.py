@@ -66,10 +66,15 @@ def await_release(request: Request, observed: Observed, source: PersistentVolume
         else:
             continue
         if report.error or not node.is_ready:
-            taint = f"kubectl taint node {shell_word(node.name)} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
-            cause += f". Bring the node back, or power it off and run: {taint}"
+            cause += f". {explain_silent_node(node)}"
         return Step("wait", f"waiting until no pod on the node {node.name} can write to the PVC:", warning=cause)
     return None
+
+
+def explain_silent_node(node: Node) -> str:
+    """Return how the user can end a wait for a node that does not answer."""
+    taint = f"kubectl taint node {shell_word(node.name)} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
+    return f"Bring the node back, or power it off and run: {taint}"
 
 
 def _list_deleted_pods(request: Request, observed: Observed, migration: Migration, report: NodeReport) -> list[str]:

@@ -12,6 +12,7 @@ from copy import deepcopy
 from dataclasses import replace
 from itertools import count
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,6 +23,7 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, ObjectMeta
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import CSIDriver, DriverSpec, PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kubectl.migrate.migrator import Migrator
 from curve_kubectl.migrate.plan import choose_step
 from curve_kubectl.migrate.release import is_unguarded, select_nodes
 from curve_kubectl.migrate.state import (
@@ -1144,6 +1146,22 @@ def test_unguarded_source_is_not_mounted_while_a_pod_that_was_deleted_by_force_s
     cluster.nodes = []
     assert command.run()
     cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+def test_cancellation_that_waits_for_a_pod_on_a_dead_node_names_the_remedy(is_ready: bool) -> None:
+    cluster = Kubernetes()
+    cluster.is_unguarded = True
+    Command(cluster, MOVE).run(until=lambda: any(name_of(each).endswith("-copy") for each in cluster.of_kind("Pod")))
+    (pod,) = cluster.of_kind("Pod")
+    cluster.update(name_of(pod), spec={"nodeName": "n2"})
+    kubectl = Mock()
+    status = {"conditions": [{"type": "Ready", "status": "True" if is_ready else "Unknown"}]}
+    kubectl.in_namespace().get.return_value = node(status=status)
+    migrator = Migrator(kubectl, replace(MOVE, to_class="", cancel=True), {})
+    for _ in range(5):
+        cluster.take(step := migrator.choose(cluster.observe()))
+    assert name_of(pod) in step.message and ("kubectl taint node n2" in step.warning) != is_ready
 
 
 def test_files_that_do_not_fit_get_one_larger_volume_while_the_claim_keeps_its_request() -> None:
