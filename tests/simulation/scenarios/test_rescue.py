@@ -503,13 +503,23 @@ def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_
     run(scenario)
 
 
+async def adopt(site: Rescuer, found: filesystems_pb2.Filesystem) -> None:
+    request = metadata_pb2.AdoptRequest(id=found.id, name=found.name, store=found.store, prefix=found.prefix)
+    await lifecycle.adopt(site.connection, request)
+
+
 @slow
-def test_file_system_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_a_partition() -> None:
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_file_system_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_a_partition(
+    is_adopted: bool,
+) -> None:
     async def scenario(site: Rescuer) -> None:
-        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        backup = site.back_up_metadata()
+        created = await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
         await site.mount(1)
         await asyncio.sleep(1)
-        backup = site.back_up_metadata()
+        if not is_adopted:
+            backup = site.back_up_metadata()
         (record,) = site.tables.filesystems.values()
         (key,) = site.tables.copysets.keys() - set(record.partitions)
         survivor, *others = (each for each in site.disks if site.ids[each] in site.tables.copysets[key].members)
@@ -521,8 +531,10 @@ def test_file_system_is_reported_if_the_restored_metadata_and_the_survivor_both_
         site.start(survivor)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
         await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
-        assert [each.name for each in (await site.rescue(*others)).filesystems] == [FILESYSTEM]
+        assert [each.name for each in (await site.rescue(*others)).filesystems] == ([] if is_adopted else [FILESYSTEM])
         await site.until("the rescue ends", lambda: not (site.tables.restore or site.tables.rescuing))
+        if is_adopted:
+            await adopt(site, created)
         assert FILESYSTEM in site.reasons().get("data_rescued", "")
         assert not site.tables.mounts
 
@@ -822,11 +834,32 @@ def test_file_system_that_is_adopted_after_a_rescue_is_reported_and_gets_new_dis
         before = await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
         await site.rescue_after(partial(create_file, await site.mount(1), "missed"))
         assert "filesystem_found" in await site.restore_metadata(backup)
-        request = metadata_pb2.AdoptRequest(id=before.id, name=FILESYSTEM, store=before.store, prefix=before.prefix)
-        await lifecycle.adopt(site.connection, request)
+        await adopt(site, before)
         after = await site.call(site.mds.filesystems.Get, filesystems_pb2.NameRequest(name=FILESYSTEM))
         assert FILESYSTEM in site.reasons().get("data_rescued", "")
         assert after.history != before.history
+
+    run(scenario, files=True)
+
+
+@slow
+def test_rescue_ends_the_mounts_of_a_file_system_that_awaits_its_adoption() -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            mounts.append(await site.mount(1))
+            await create_file(mounts[0], "missed")
+            assert "filesystem_found" in await site.restore_metadata(backup)
+
+        backup = site.back_up_metadata()
+        created = await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        mounts: list[RemoteMetadataClient] = []
+        await site.rescue_after(missed)
+        await adopt(site, created)
+        renewal = filesystems_pb2.MountRequest(
+            name=FILESYSTEM, mount=filesystems_pb2.Mount(id=1, node="node", path="/mnt"), again=True
+        )
+        with pytest.raises(NotFound, match="released"):
+            await site.call(site.mds.filesystems.OpenMount, renewal)
 
     run(scenario, files=True)
 

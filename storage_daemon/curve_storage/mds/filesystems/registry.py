@@ -280,7 +280,9 @@ class FilesystemRegistry:
         context = self._context
         if not context.tables.lost:
             return record
-        copysets = filter(None, map(context.tables.copysets.get, record.partitions))
+        # A survivor may have missed a whole partition, so the file system may have used any copyset of its pool.
+        pools = {pool for pool, _ in record.partitions}
+        copysets = (each for each in context.tables.copysets.values() if each.pool in pools)
         is_rescued = any(each.rescue or each.epoch > EPOCH_JUMP for each in copysets)
         rescued_ms = max(1, context.now_ms()) if is_rescued else 0
         return replace(record, history=context.rng.getrandbits(63), rescued_ms=rescued_ms)

@@ -13,6 +13,7 @@ from curve_storage.aio.pacing import batches
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems.mounts import MAX_MOUNTS
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import FilesystemRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
@@ -51,6 +52,14 @@ class FilesystemRescue:
                 async for batch in batches(mounts, MAX_CHANGES):
                     await context.state.commit(delete=batch)
                 context.on_event("filesystem_fenced", {"filesystem": record.name, "mounts": len(mounts)})
+            await self._remove_unadopted_mounts(pools)
+
+    async def _remove_unadopted_mounts(self, pools: Set[int]) -> None:
+        """Remove the mounts of the file systems that a restore has found in these pools. Their adoption marks them."""
+        found = (each for each in self._context.tables.findings.values() if each.kind == restore_findings.FILESYSTEM)
+        for finding in [each for each in found if any(pool in pools for pool, _ in each.partitions)]:
+            async for batch in batches(self._registry.mounts(finding.id), MAX_CHANGES):
+                await self._context.state.commit(delete=batch)
 
     def _find_users_of_fenced_stores(self) -> set[str]:
         tables = self._context.tables
