@@ -9,17 +9,20 @@ import pytest
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.connect import volume_ref
+from curve_storage.client import metadata_backup
 from curve_storage.errors import Aborted
 from curve_storage.fs.admin import lifecycle, partitions, quotas
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.snapshots import restore
 from curve_storage.mds.rescue.volumes import VolumeRescue
+from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import directory_steps, instant_restore, task_run, volume_steps
 from curve_storage.snapshotclone.steps.directory_steps import FileReader
 from curve_storage.units import GiB
 from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.fs.backups import CLAIM, Files, FilesAdministrator
 from tests.simulation.fs.world import FILESYSTEM
 from tests.simulation.scenarios.test_encryption import replace_key
@@ -156,6 +159,66 @@ def test_restore_checks_again_what_it_had_found_complete_before_a_rescue(
         gate.opened.set()
         await service.finish(tasks[0].id)
         await site.expect({"/restored": "abcd"})
+
+    run(scenario)
+
+
+def test_restore_checks_again_after_a_rescue_during_a_restore_of_the_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The report that the copy is complete arrives between the end of that restore and the rescue's next step."""
+
+    async def scenario(site: Rescuer) -> None:
+        service = await BackupService.start(site)
+        await site.create("/v", "ab..")
+        backup = await service.back_up("/v")
+        report = Gate(monkeypatch, instant_restore, "_send", free=1)
+        fence = Gate(monkeypatch, VolumeRescue, "fence")
+        write = Gate(monkeypatch, RestoreWriter, "_call", free=1)
+        task = await service.manager.restore(backup, TargetVolume(path="/restored"), instant=True)
+        await write.reached.wait()  # The survivor gets the allocation, and misses only the data.
+
+        async def missed() -> None:
+            write.opened.set()
+            await report.reached.wait()
+            await asyncio.sleep(5)
+
+        async def outage() -> None:
+            await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
+            await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+
+        rescuing = asyncio.ensure_future(site.rescue_after(missed, outage))
+        await fence.reached.wait()
+        report.opened.set()
+        await asyncio.sleep(1.5)
+        fence.opened.set()
+        await rescuing
+        await service.finish(task.id)
+        await site.expect({"/restored": "ab.."})
+
+    run(scenario)
+
+
+def test_rescue_that_begins_late_in_a_restore_of_the_metadata_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many volumes, storing their records takes long enough for disks to fail and be declared lost."""
+
+    async def scenario(site: Rescuer) -> None:
+        async def missed() -> None:
+            await site.write("/v", "wxyz")
+            await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
+            await gate.reached.wait()
+
+        await site.create("/v", "abcd")
+        gate = Gate(monkeypatch, RestoreProcedure, "_finish")
+        fence = Gate(monkeypatch, VolumeRescue, "fence")
+        rescuing = asyncio.ensure_future(site.rescue_after(missed))
+        await site.until("the survivor has taken over", site.taken_over)
+        gate.opened.set()
+        request = mds_pb2.GetVolumeRequest(volume=volume_ref("/v"))
+        volume = (await site.call(site.mds.namespace.GetVolume, request)).volume
+        assert volume.rescued_ms, "the survivor's data is served before the rescue is recorded"
+        fence.opened.set()
+        await rescuing
+        await site.accept("/v")
+        await site.expect({"/v": "abcd"})
 
     run(scenario)
 

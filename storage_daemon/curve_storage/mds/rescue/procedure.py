@@ -81,12 +81,13 @@ class RescueProcedure:
     async def run_once(self) -> None:
         """Take the steps that are possible now."""
         tables = self._context.tables
-        is_restoring = tables.restore is not None
         if declared := [each for each in sorted(tables.lost) if not tables.chunkservers[each].is_loss_handled]:
             await self._choose_survivors()
             await self._give_up_copysets()
-            if not (is_restoring or tables.rescuing):
+            if tables.restore is None and not tables.rescuing:
                 await self._end_declarations(declared)
+        # This follows the choice, because a restore marks only the data of the rescues that have begun before its end.
+        is_restoring = tables.restore is not None
         if is_restoring:
             await self._set_fenced(self._list_pending(is_fenced=True), is_fenced=False)
         elif unfenced := self._list_pending(is_fenced=False):

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec.structs import replace
 
-from curve_storage.errors import CurveError, NotLeader
+from curve_storage.errors import CurveError, NotLeader, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.health_checks.reason import describe_server, join_truncated, list_copysets
@@ -122,6 +122,7 @@ class RestoreProcedure:
         """Store the records that follow from the inventory, and end the restore."""
         context = self._context
         self.status = "restoring the volumes"
+        rescuing = set(context.tables.rescuing)
         assessed = losses.assess(context.tables, silent_pools)
         if affected := silent_pools.union(assessed.gaps):
             known = context.tables.pools
@@ -135,7 +136,7 @@ class RestoreProcedure:
         await key_activations.forget_active_key(context.state)
         await self._raise_level()
         await restorer.store_all(restored)
-        await self._finish()
+        await self._finish(rescuing)
 
     # ---- Chunkservers and copysets
 
@@ -209,8 +210,12 @@ class RestoreProcedure:
 
     # ---- Completion
 
-    async def _finish(self) -> None:
-        """Store the file systems and the findings, raise the metadata version (stamp), and end the restore."""
+    async def _finish(self, rescuing: set[CopysetKey]) -> None:
+        """Store the file systems and the findings, and end the restore.
+
+        Raises Unavailable if a rescue has begun that is not in `rescuing`. Its survivor may have taken over already, so
+        the restore must run again and mark the data as rescued before that is served.
+        """
         context = self._context
         tables = self._context.tables
         cluster_inventory = self._inventory
@@ -225,9 +230,18 @@ class RestoreProcedure:
         if tables.lost:
             renewed = [replace(each, history=context.rng.getrandbits(63)) for each in tables.filesystems.values()]
             await context.state.commit_in_batches(renewed)
+        # No rescue can begin while this lock is held.
         async with context.topology_lock:
+            if begun := sorted(tables.rescuing - rescuing):
+                raise Unavailable(f"cannot end the restore yet: a rescue of copysets {list_copysets(begun)} has begun")
             reported = [each for each in tables.lost_copysets.values() if each.has_unknown_contents]
             await context.state.commit_in_batches([replace(each, has_unknown_contents=False) for each in reported])
+            await self._end()
+
+    async def _end(self) -> None:
+        """Raise the metadata version (stamp), and delete the record of the restore."""
+        context = self._context
+        tables = context.tables
         assert tables.cluster is not None
         assert tables.restore is not None
         # The *stamp* is the version number of the metadata. Chunkservers remember it, which reveals an etcd that has

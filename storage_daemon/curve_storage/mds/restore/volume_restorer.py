@@ -156,12 +156,13 @@ class VolumeRestorer:
             return entry
         # The mark precedes the segments, because a repeated run would trust their records.
         await context.state.commit(replace(stored, needs_repair=True))
-        entry = replace(entry, rescued_epoch=context.next_epoch(max(entry.epoch, entry.rescued_epoch)))
         return self._as_rescued(entry)
 
     def _as_rescued(self, entry: EntryRecord) -> EntryRecord:
         """Return a volume that awaits its repair, and is reported as rescued from the moment that it is served."""
-        return replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, self._context.now_ms()))
+        context = self._context
+        entry = replace(entry, rescued_epoch=context.next_epoch(max(entry.epoch, entry.rescued_epoch)))
+        return replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
 
     async def _update_from_traces(self, entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
         """Return a volume with the newest snapshot number and data key, and ready to repeat an interrupted clone."""
