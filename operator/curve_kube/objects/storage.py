@@ -69,12 +69,19 @@ class CsiSource(Record, frozen=True):
     volume_attributes: dict[str, str] = {}
 
 
+class LocalSource(Record, frozen=True):
+    """A directory or a device on a node. `fs_type` is optional, and applies only to a device."""
+
+    path: str = ""
+    fs_type: str = ""
+
+
 class VolumeSpec(Record, frozen=True):
     """The spec of a PersistentVolume. `claim_ref` remains after its PVC has been deleted."""
 
     csi: CsiSource | None = None
     host_path: Present | None = None
-    local: Present | None = None
+    local: LocalSource | None = None
     nfs: Present | None = None
     node_affinity: VolumeAffinity | None = None
     claim_ref: ObjectReference | None = None

@@ -20,5 +20,6 @@ volumes. `coordinator` runs a `migrator` for each PVC, and stops and starts the 
 
 `state` has the request, the record and the observed objects. `plan` chooses the next of the `steps` without I/O,
 through `stage_start`, `stage_copy`, `stage_switch` and `clean_up`, which use `checks`, `release` and `manifests`.
-`migrator` observes and acts, and `copier` with `contents` is the program of the pod.
+`source_kind` says what they may assume about the source. `migrator` observes and acts, and `copier` with `contents` is
+the program of the pod.
 """

@@ -24,7 +24,6 @@ from curve_kubectl.migrate.state import (
     class_of,
     is_being_reclaimed,
     is_reserved_for,
-    lacks_node,
     phase_of,
 )
 from curve_operator import names
@@ -41,12 +40,12 @@ def find_users(request: Request, observed: Observed) -> list[str]:
     return [pod.name for pod in observed.pods if pod.spec.node_name and request.name in pod.claim_names]
 
 
-def find_application_node(request: Request, observed: Observed, source: PersistentVolume) -> str:
+def find_application_node(request: Request, observed: Observed) -> str:
     """Return a node on which a running pod has mounted the source, or "" if there is none or it is ambiguous."""
     users = find_users(request, observed)
     nodes = {pod.spec.node_name for pod in observed.pods if pod.name in users and phase_of(pod) == "Running"}
     # Each node has its own directory for such a volume.
-    if lacks_node(source, observed.all_nodes) and len(nodes) > 1:
+    if observed.source_kind.lacks_node and len(nodes) > 1:
         return ""
     return request.node if request.node in nodes else min(nodes, default="")
 
@@ -92,8 +91,8 @@ def check_start(request: Request, observed: Observed, claim: PersistentVolumeCla
         _check_encryption(request, observed)
         _check_unclaimed_volumes(request, observed)
         _check_size(request, claim, source)
-        node = request.node or find_application_node(request, observed, source)
-        if lacks_node(source, observed.all_nodes) and not node:
+        node = request.node or find_application_node(request, observed)
+        if observed.source_kind.lacks_node and not node:
             raise InvalidArgument(
                 f"cannot copy pv/{source.name}: its node affinity does not say which node has its data",
                 todo="Name the node with --node",

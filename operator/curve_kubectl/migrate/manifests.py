@@ -88,18 +88,6 @@ def build_source_claim(request: Request, migration: Migration, source: Persisten
     return _build_claim(metadata, migration, capacity_of(source), **_binding_fields(source))
 
 
-def can_have_alias(source: Manifest) -> bool:
-    """Return whether a second pod on the node can mount the storage of a PersistentVolume through an alias."""
-    spec = source["spec"]
-    # The kubelet maps a raw device under the name of its PersistentVolume, and a first pass would not shorten its stop.
-    if spec.get("volumeMode") == "Block" or "ReadWriteOncePod" in spec["accessModes"]:
-        return False
-    # The kubelet would mount a device once for each PersistentVolume, and refuse to unmount either.
-    if "local" in spec:
-        return not spec["local"].get("fsType") and not spec["local"]["path"].startswith("/dev/")
-    return any(kind in spec for kind in ("csi", "hostPath", "nfs"))
-
-
 def build_alias_volume(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:
     """Return the alias of the source. Neither its deletion nor the reclaim policy Delete can delete the data."""
     metadata = _temporary_metadata(request, migration.alias_volume)

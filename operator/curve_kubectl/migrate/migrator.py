@@ -35,7 +35,8 @@ from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.checks import find_users
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.release import explain_silent_node, is_unguarded, select_nodes
+from curve_kubectl.migrate.release import explain_silent_node, select_nodes
+from curve_kubectl.migrate.source_kind import classify
 from curve_kubectl.migrate.state import (
     NodeReport,
     Observed,
@@ -267,10 +268,9 @@ class Migrator:
         return ""
 
     def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
-        nodes = select_nodes(self._user.list(Node), found.source)
-        driver = self._read_driver(found.source)
-        asked = nodes
-        if driver and driver.spec.attach_required:
+        all_nodes = self._user.list(Node)
+        asked = nodes = select_nodes(all_nodes, found.source)
+        if classify(found.source, self._read_driver(found.source), all_nodes).is_tracked:
             # The first pass keeps the source in use on its node, so that status says nothing about other pods there.
             asked = [each for each in nodes if found.migration.is_in_first_pass and each.name == found.migration.node]
         reports = {each.node.name: each for each in self._user.call(lambda kube: _ask_kubelets(kube, asked))}
@@ -331,12 +331,10 @@ class Migrator:
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
         if volume := observed.volume_of(claim):
-            nodes = self._user.list(Node)
             observed = replace(
                 observed,
-                all_nodes=nodes,
                 source_manifest=self._user.get_manifest(PersistentVolume, volume.name),
-                is_unguarded=is_unguarded(volume, self._read_driver(volume), nodes),
+                source_kind=classify(volume, self._read_driver(volume), self._user.list(Node)),
             )
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
         classes = {each.name: each for each in self._user.list(StorageClass)}

@@ -13,7 +13,8 @@ from curve_kube.objects.scheduling import find_untolerated
 from curve_kube.objects.storage import CSIStorageCapacity, PersistentVolume
 from curve_kube.objects.workloads import Workload
 from curve_kubectl.migrate.applications import NamespaceObjects, find_replica
-from curve_kubectl.migrate.state import class_of, lacks_node
+from curve_kubectl.migrate.source_kind import can_reach, lacks_node
+from curve_kubectl.migrate.state import class_of
 from curve_operator.inventory import parse_bytes
 from curve_storage.errors import FailedPrecondition, ResourceExhausted
 
@@ -100,12 +101,11 @@ def _choose_node(
     taken = {nodes[each] for each in members}
     volume = objects.volume_of(name)
     size = parse_bytes(volume.spec.capacity.storage) if volume else 1
-    reachable = volume.spec.node_affinity.required if volume and volume.spec.node_affinity else None
     usable = [
         node
         for node in local.nodes
         if node.name not in taken and _can_run(workload.spec.template.spec, node) and local.free_bytes(node) >= size
-        if reachable is None or reachable.matches(node.name, node.metadata.labels)
+        if volume is None or can_reach(node, volume)
     ]
     if not usable:
         raise ResourceExhausted(

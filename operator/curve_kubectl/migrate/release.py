@@ -15,31 +15,12 @@ No list of the application's nodes is kept, because a pod can be deleted before 
 from collections.abc import Sequence
 
 from curve_kube.objects.core import OUT_OF_SERVICE, Node
-from curve_kube.objects.storage import CSIDriver, PersistentVolume
-from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request, can_reach, is_path_on_node
+from curve_kube.objects.storage import PersistentVolume
+from curve_kubectl.migrate.source_kind import can_reach
+from curve_kubectl.migrate.state import Migration, NodeReport, Observed, Request
 from curve_kubectl.migrate.steps import Step
 from curve_operator import names
 from curve_storage.untrusted import shell_word
-
-_SHARED_FILE_DRIVERS = (
-    *("nfs.csi.k8s.io", "smb.csi.k8s.io", "cephfs.csi.ceph.com"),
-    *("efs.csi.aws.com", "file.csi.azure.com", "fs.csi.curve.io"),
-)
-"""The ends of the names of CSI drivers whose volumes several nodes can mount, whatever their access modes say."""
-
-
-def is_unguarded(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequence[Node]) -> bool:
-    """Return whether a pod on a second node could mount the source, and thereby destroy its file system.
-
-    Kubernetes enforces ReadWriteOnce only for volumes that it attaches, and some drivers for iSCSI do without that. Nor
-    does it if the volume also has the mode ReadOnlyMany, although the pods may still mount it for writing.
-    """
-    modes = set(source.spec.access_modes)
-    is_shared = "ReadWriteMany" in modes or modes == {"ReadOnlyMany"} or source.driver.endswith(_SHARED_FILE_DRIVERS)
-    is_enforced = (driver is None or driver.spec.attach_required) and "ReadOnlyMany" not in modes
-    if is_path_on_node(source) or source.spec.nfs is not None or is_shared or is_enforced:
-        return False
-    return sum(can_reach(each, source) for each in nodes) > 1
 
 
 def select_nodes(nodes: Sequence[Node], source: PersistentVolume) -> list[Node]:

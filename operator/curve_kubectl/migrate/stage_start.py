@@ -25,7 +25,6 @@ from curve_kubectl.migrate.state import (
     class_of,
     is_provisioned,
     is_reserved_for,
-    lacks_node,
     policy_of,
 )
 from curve_kubectl.migrate.steps import (
@@ -66,17 +65,10 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
     provisioner = observed.classes[request.to_class].provisioner if request.to_class else ""
     # A VolumeAttributesClass belongs to one CSI driver, so the PVC keeps its own only if the driver stays the same.
     is_same_driver = bool(provisioner) and source.driver == provisioner
-    application_node = checks.find_application_node(request, observed, source)
-    has_first_pass = (
-        bool(application_node)
-        and request.node in ("", application_node)
-        and not request.offline
-        # The application could move to another node, while the first pass keeps the source mounted.
-        and not observed.is_unguarded
-        and observed.source_manifest is not None
-        and manifests.can_have_alias(observed.source_manifest)
-    )
-    is_node_unknown = lacks_node(source, observed.all_nodes)
+    application_node = checks.find_application_node(request, observed)
+    kind = observed.source_kind
+    is_on_application_node = bool(application_node) and request.node in ("", application_node)
+    has_first_pass = kind.allows_first_pass and is_on_application_node and not request.offline
     migration = Migration(
         prefix=f"migrate-{hashlib.sha256(attempt.encode()).hexdigest()[:12]}",
         claim=summarize_claim(observed),
@@ -84,11 +76,11 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         to_class=request.to_class,
         back_to=request.back_to,
         size=request.size,
-        node=request.node or (application_node if has_first_pass or is_node_unknown else ""),
+        node=request.node or (application_node if has_first_pass or kind.lacks_node else ""),
         is_in_service=bool(checks.find_users(request, observed)),
         has_first_pass=has_first_pass,
-        is_unguarded=observed.is_unguarded,
-        lacks_node=is_node_unknown,
+        is_unguarded=kind.is_unguarded,
+        lacks_node=kind.lacks_node,
         attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
     if migration.is_in_service:

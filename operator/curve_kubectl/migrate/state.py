@@ -20,6 +20,7 @@ from curve_kube.objects.decoding import decode, from_manifest
 from curve_kube.objects.meta import BOUND_BY_CONTROLLER, PROVISIONED_BY, KubeObject, Manifest, ObjectReference
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kubectl.migrate.source_kind import SourceKind
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.untrusted import shell_word
 
@@ -91,7 +92,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         is_in_service: Whether the PVC still has the source, so that its pods can run.
         has_first_pass: Whether a pod begins to copy while the application runs. It reads through the alias.
         has_watched_stop: Whether that pod was still running when the application had stopped, and so saw every change.
-        is_unguarded: Whether only the order of the pods keeps two nodes from mounting the source. See `release`.
+        is_unguarded: Whether only the order of the pods keeps two nodes from mounting the source. See `SourceKind`.
         lacks_node: Whether the source is a path that may have other data, or none, on each node.
         is_enlarged: Whether the target has been replaced with a larger one, because the files did not fit.
         attributes_class: The VolumeAttributesClass of the new volume, or "".
@@ -213,10 +214,9 @@ class Observed:
         deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
         source_manifest: The source with all its fields, while an alias may have to be built from it.
         nodes: The nodes that can reach the source, or None unless a step has asked for them.
-        all_nodes: The nodes of the cluster.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
         loses_encryption: Whether the PVC's volume is encrypted, but those of the requested class are not.
-        is_unguarded: Whether only the order of the pods keeps two nodes from mounting the PVC's volume.
+        source_kind: What a migration may assume about the PVC's volume.
     """
 
     claim_manifest: Manifest | None
@@ -233,10 +233,9 @@ class Observed:
     classes: Mapping[str, StorageClass] = field(default_factory=dict)
     quotas: Sequence[ResourceQuota] = ()
     replications: Sequence[CurveReplication] = ()
-    all_nodes: Sequence[Node] = ()
     drivers: Mapping[str, bool] = field(default_factory=dict)
     loses_encryption: bool = False
-    is_unguarded: bool = False
+    source_kind: SourceKind = field(default_factory=SourceKind)
 
     @cached_property
     def claim(self) -> PersistentVolumeClaim | None:
@@ -280,21 +279,6 @@ def is_provisioned(volume: PersistentVolume) -> bool:
 def has_existed_before_claim(volume: PersistentVolume) -> bool:
     """Return whether Kubernetes has chosen an existing PersistentVolume for its PVC, instead of provisioning one."""
     return BOUND_BY_CONTROLLER in volume.metadata.annotations
-
-
-def can_reach(node: Node, volume: PersistentVolume) -> bool:
-    required = volume.spec.node_affinity.required if volume.spec.node_affinity else None
-    return required is None or required.matches(node.name, node.metadata.labels)
-
-
-def is_path_on_node(volume: PersistentVolume) -> bool:
-    return volume.spec.host_path is not None or volume.spec.local is not None
-
-
-def lacks_node(volume: PersistentVolume, nodes: Sequence[Node]) -> bool:
-    """Return whether a PersistentVolume is a path on a node, but its affinity does not say on which of the `nodes`."""
-    is_ambiguous = volume.spec.node_affinity is None or sum(can_reach(each, volume) for each in nodes) > 1
-    return is_path_on_node(volume) and is_ambiguous
 
 
 def is_being_reclaimed(volume: PersistentVolume) -> bool:

@@ -25,7 +25,8 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import CSIDriver, DriverSpec, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.migrate.migrator import Migrator
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.release import is_unguarded, select_nodes
+from curve_kubectl.migrate.release import select_nodes
+from curve_kubectl.migrate.source_kind import classify
 from curve_kubectl.migrate.state import (
     LIVE_OPTION,
     READY_REPORT,
@@ -99,7 +100,9 @@ class Kubernetes:
         self.objects: dict[str, Object] = {}
         self.stored = {"old": 1}
         self.acknowledged = 1
-        self.copy_fails = self.waits_for_consumer = self.is_unguarded = False
+        self.copy_fails = self.waits_for_consumer = False
+        self.attaches = True
+        self.node_names = ["n1", "n2"]
         self.needed_size = "0"
         self.deleted_owners: list[str] = []
         self.nodes: list[NodeReport] = []
@@ -139,10 +142,13 @@ class Kubernetes:
         pods = [objects["app"]] if "app" in objects else []
         drivers = {"block": False, "fs": True}
         fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners, "nodes": self.nodes}
-        fields["is_unguarded"] = self.is_unguarded
         copies = [each for each in self.of_kind("Pod") if name_of(each).endswith("-copy")]
         fields["pod_report"] = copies[-1]["status"].get("report", "") if copies else ""
         fields["source_manifest"] = deepcopy(self.volume_of(self.objects.get("data")) or self._find_recorded_source())
+        if fields["source_manifest"]:
+            source = volumes[name_of(fields["source_manifest"])]
+            driver = CSIDriver(spec=DriverSpec(attach_required=self.attaches)) if source.driver else None
+            fields["source_kind"] = classify(source, driver, [node(each) for each in self.node_names])
         return Observed(deepcopy(self.objects.get("data")), labelled, volumes, pods, **fields)
 
     def _find_recorded_source(self) -> Object | None:
@@ -954,8 +960,7 @@ def on(*names: str) -> Object:
 @pytest.mark.parametrize("kind", ["hostPath", "local"])
 def test_directory_whose_affinity_allows_several_nodes_is_copied_only_on_that_of_the_application(kind: str) -> None:
     def plan_pod() -> Any:
-        observed = cluster.observe(all_nodes=[node("n1"), node("n2")])
-        return choose_step(replace(MOVE, offline=True), observed, is_new_command=True).planned[-1]["spec"]
+        return Command(cluster, replace(MOVE, offline=True)).choose().planned[-1]["spec"]
 
     cluster = Kubernetes()
     cluster.update("old", spec={kind: {"path": "/data"}, "nodeAffinity": on("n1", "absent")})
@@ -1094,7 +1099,7 @@ def test_source_is_unguarded_if_nothing_keeps_a_second_node_from_mounting_its_de
     def check(name: str = "iscsi.csi.k8s.io", *, attaches: bool = False, **spec: Any) -> bool:
         spec = {"csi": {"driver": name}, "accessModes": ["ReadWriteOnce"]} | spec
         driver = CSIDriver(spec=DriverSpec(attach_required=attaches))
-        return is_unguarded(from_manifest(PersistentVolume, {"spec": spec}), driver, [node("a"), node("b")])
+        return classify(from_manifest(PersistentVolume, {"spec": spec}), driver, [node("a"), node("b")]).is_unguarded
 
     assert check() and check(nodeAffinity=on("a", "b"))
     assert not check(attaches=True) and not check(nodeAffinity=on("a"))
@@ -1116,7 +1121,7 @@ def test_unguarded_source_is_never_mounted_while_the_application_can_start(
         assert not is_usable or all(name_of(each) == "app" for each in readers)
 
     cluster = in_service()
-    cluster.is_unguarded = True
+    cluster.attaches = False
     cluster.waits_for_consumer = waits_for_consumer
     Command(cluster, MOVE).run(15, until=check)
     del cluster.objects["app"]
@@ -1137,7 +1142,8 @@ def test_unguarded_source_is_not_mounted_while_a_pod_that_was_deleted_by_force_s
         return any("old" in each["status"].get("mounted", ()) for each in cluster.of_kind("Pod"))
 
     cluster = in_service()
-    cluster.is_unguarded = cluster.waits_for_consumer = True
+    cluster.attaches = False
+    cluster.waits_for_consumer = True
     command = Command(cluster, MOVE)
     command.run(5)
     del cluster.objects["app"]
@@ -1151,7 +1157,8 @@ def test_unguarded_source_is_not_mounted_while_a_pod_that_was_deleted_by_force_s
 @pytest.mark.parametrize("is_ready", [False, True])
 def test_cancellation_that_waits_for_a_pod_on_a_dead_node_names_the_remedy(is_ready: bool) -> None:
     cluster = Kubernetes()
-    cluster.is_unguarded = True
+    cluster.update("old", spec={"csi": {"driver": "other", "volumeHandle": "old"}})
+    cluster.attaches = False
     Command(cluster, MOVE).run(until=lambda: any(name_of(each).endswith("-copy") for each in cluster.of_kind("Pod")))
     (pod,) = cluster.of_kind("Pod")
     cluster.update(name_of(pod), spec={"nodeName": "n2"})
