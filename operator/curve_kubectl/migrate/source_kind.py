@@ -1,4 +1,8 @@
-"""Decide what a migration may assume about its *source*, the PVC's present PersistentVolume. This performs no I/O."""
+"""Decide what a migration may assume about its *source*, the PVC's present PersistentVolume. This performs no I/O.
+
+Each shortcut is taken only for the kinds of volumes for which it is known to be safe. Any other kind gets no first
+pass, must be released by every kubelet, and is never mounted by a temporary pod while the application can start.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -34,7 +38,7 @@ class SourceKind:
 
 def classify(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequence[Node]) -> SourceKind:
     """Return the kind of a source, given the registration of its CSI driver, if any, and the cluster's nodes."""
-    is_unguarded = _is_unguarded(source, driver, nodes)
+    is_unguarded = not (_is_pinned(source, nodes) or _is_safe_on_several_nodes(source, driver))
     return SourceKind(
         # The application could move to another node, while the first pass keeps the source mounted.
         allows_first_pass=not is_unguarded and _can_have_alias(source.spec),
@@ -59,14 +63,21 @@ def _is_pinned(volume: PersistentVolume, nodes: Sequence[Node]) -> bool:
     return volume.spec.node_affinity is not None and sum(can_reach(each, volume) for each in nodes) <= 1
 
 
-def _is_unguarded(source: PersistentVolume, driver: CSIDriver | None, nodes: Sequence[Node]) -> bool:
-    modes = set(source.spec.access_modes)
-    is_shared = "ReadWriteMany" in modes or modes == {"ReadOnlyMany"} or source.driver.endswith(_SHARED_FILE_DRIVERS)
-    is_enforced = (driver is None or driver.spec.attach_required) and "ReadOnlyMany" not in modes
-    is_path = source.spec.host_path is not None or source.spec.local is not None
-    if is_path or source.spec.nfs is not None or is_shared or is_enforced:
+def _is_safe_on_several_nodes(source: PersistentVolume, driver: CSIDriver | None) -> bool:
+    """Return whether it is known that several nodes can share the source, or that Kubernetes lets only one mount it."""
+    spec = source.spec
+    if spec.host_path is not None or spec.nfs is not None or source.driver.endswith(_SHARED_FILE_DRIVERS):
+        return True
+    # Anything else can be a device, even a local volume. Without a CSI driver, nothing checks its access modes.
+    if spec.csi is None:
         return False
-    return sum(can_reach(each, source) for each in nodes) > 1
+    modes = set(spec.access_modes)
+    # Kubernetes enforces ReadWriteOnce by attaching the volume to one node, unless it has a second mode. A driver must
+    # then agree to ReadWriteMany. With ReadOnlyMany, the pods may still mount the volume for writing.
+    if driver is None or driver.spec.attach_required:
+        return modes != {"ReadWriteOnce", "ReadOnlyMany"}
+    # Some drivers for iSCSI do without attachment. The kubelet tells a driver only the first of the modes.
+    return modes <= {"ReadWriteMany", "ReadOnlyMany"}
 
 
 def _can_have_alias(spec: VolumeSpec) -> bool:

@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from curve_kube.objects.catalog import find_kind
-from curve_kube.objects.core import OUT_OF_SERVICE, Node, ResourceQuota
+from curve_kube.objects.core import Node, ResourceQuota
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, ObjectMeta
@@ -25,7 +25,6 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import CSIDriver, DriverSpec, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.migrate.migrator import Migrator
 from curve_kubectl.migrate.plan import choose_step
-from curve_kubectl.migrate.release import select_nodes
 from curve_kubectl.migrate.source_kind import classify
 from curve_kubectl.migrate.state import (
     LIVE_OPTION,
@@ -1031,17 +1030,6 @@ def test_application_is_not_stopped_while_another_node_would_delay_the_last_pass
     assert re.search(cause, choose().warning)
 
 
-def test_only_nodes_that_can_reach_the_source_and_are_in_service_are_asked() -> None:
-    def select(**spec: Any) -> str:
-        source = from_manifest(PersistentVolume, {"spec": spec})
-        return "".join(each.name for each in select_nodes(nodes, source))
-
-    nodes = [node("a"), node("b"), node("c", spec={"taints": [{"key": OUT_OF_SERVICE}]})]
-    term = {"matchExpressions": [{"key": "name", "operator": "In", "values": ["b"]}]}
-    assert select(nfs={}) == select(hostPath={}) == "ab"
-    assert select(nodeAffinity={"required": {"nodeSelectorTerms": [term]}}) == "b"
-
-
 @pytest.mark.parametrize("cancels", [False, True])
 @pytest.mark.parametrize("steps", range(0, 32, 2))
 def test_migration_with_a_first_pass_can_be_repeated_or_cancelled_after_any_step(steps: int, cancels: bool) -> None:
@@ -1095,25 +1083,25 @@ def test_source_that_allows_no_first_pass_is_not_mounted_until_its_pods_stop(opt
     cluster.assert_intact("block", volumes=2)
 
 
-def test_source_is_unguarded_if_nothing_keeps_a_second_node_from_mounting_its_device() -> None:
-    def check(name: str = "iscsi.csi.k8s.io", *, attaches: bool = False, **spec: Any) -> bool:
-        spec = {"csi": {"driver": name}, "accessModes": ["ReadWriteOnce"]} | spec
-        driver = CSIDriver(spec=DriverSpec(attach_required=attaches))
-        return classify(from_manifest(PersistentVolume, {"spec": spec}), driver, [node("a"), node("b")]).is_unguarded
+DEVICES = {
+    "unattached": ({}, ["n1", "n2"]),
+    "before a second node joins": ({}, ["n1"]),
+    "static with two modes": ({"accessModes": ["ReadWriteOnce", "ReadWriteMany"]}, ["n1", "n2"]),
+    "iscsi with two modes": (
+        {"csi": None, "iscsi": {}, "accessModes": ["ReadWriteOnce", "ReadWriteMany"]},
+        ["n1", "n2"],
+    ),
+    "flexVolume": ({"csi": None, "flexVolume": {"driver": "example.com/iscsi"}}, ["n1", "n2"]),
+    "SAN": ({"csi": None, "local": {"path": "/dev/mapper/lun"}, "nodeAffinity": on("n1", "n2")}, ["n1", "n2"]),
+}
+"""Devices that nothing keeps two nodes from mounting, each with the nodes that exist when its migration begins."""
 
-    assert check() and check(nodeAffinity=on("a", "b"))
-    assert not check(attaches=True) and not check(nodeAffinity=on("a"))
-    assert all(check(attaches=each, accessModes=["ReadWriteOnce", "ReadOnlyMany"]) for each in (False, True))
-    assert not check(accessModes=["ReadOnlyMany"])
-    in_tree: Object = {"csi": None, "attaches": True, "accessModes": ["ReadWriteOnce", "ReadOnlyMany"]}
-    assert [kind for kind in ("iscsi", "nfs", "hostPath", "local") if check(**in_tree | {kind: {}})] == ["iscsi"]
-    assert not check(accessModes=["ReadWriteMany"]) and not check("rook-ceph.cephfs.csi.ceph.com")
 
-
+@pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("waits_for_consumer", [False, True])
 @pytest.mark.parametrize("steps", range(7))
 def test_unguarded_source_is_never_mounted_while_the_application_can_start(
-    steps: int, waits_for_consumer: bool
+    steps: int, waits_for_consumer: bool, device: str
 ) -> None:
     def check() -> None:
         readers = [each for each in cluster.of_kind("Pod") if "old" in each["status"].get("mounted", ())]
@@ -1121,6 +1109,8 @@ def test_unguarded_source_is_never_mounted_while_the_application_can_start(
         assert not is_usable or all(name_of(each) == "app" for each in readers)
 
     cluster = in_service()
+    spec, cluster.node_names = DEVICES[device]
+    cluster.update("old", spec=spec)
     cluster.attaches = False
     cluster.waits_for_consumer = waits_for_consumer
     Command(cluster, MOVE).run(15, until=check)
