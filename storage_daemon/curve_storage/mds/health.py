@@ -37,6 +37,7 @@ from curve_storage.mds.health_checks.reason import (
     with_store_users,
 )
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.space_reserve import SpaceReserve
@@ -214,6 +215,9 @@ def _check_rescued_data(context: MdsContext) -> Iterable[HealthReason]:
     names = [list_volumes(context, volumes)] if volumes else []
     if filesystems:
         names.append(f"the file systems {join_truncated(filesystems)}")
+    found = [str(each.id) for each in tables.findings.values() if restore_findings.may_have_been_rescued(tables, each)]
+    if found:
+        names.append(f"the found file systems {join_truncated(found)} (adopt them first; see `curve metadata status`)")
     if any(isinstance(each.holder, ObjectServerHolder) for each in volumes):
         names.append("the shared files whose contents are in these volumes")
     if names:

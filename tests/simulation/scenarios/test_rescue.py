@@ -854,6 +854,8 @@ def test_rescue_ends_the_mounts_of_a_file_system_that_awaits_its_adoption() -> N
         created = await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
         mounts: list[RemoteMetadataClient] = []
         await site.rescue_after(missed)
+        # Without this reason, the operator would let scheduled snapshots expire.
+        assert str(created.id) in site.reasons().get("data_rescued", "")
         await adopt(site, created)
         renewal = filesystems_pb2.MountRequest(
             name=FILESYSTEM, mount=filesystems_pb2.Mount(id=1, node="node", path="/mnt"), again=True

@@ -41,7 +41,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.state import key_records, restore_findings
-from curve_storage.mds.state.records import EPOCH_JUMP, META, FilesystemRecord, MountRecord
+from curve_storage.mds.state.records import META, FilesystemRecord, FindingRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import LazyCopysetViews
 from curve_storage.mds.view.open_pools import OpenPools
@@ -270,20 +270,17 @@ class FilesystemRegistry:
                 store_options=dict(options), status=pb.FILESYSTEM_STATUS_READY, created_ms=context.now_ms(),
                 store_table=found.store_table,
             )  # fmt: skip
-            record = self._with_earlier_losses(key_records.merge(record, found.key_record))
+            record = self._with_earlier_losses(key_records.merge(record, found.key_record), found)
             if not trial:
                 await context.state.commit(record, delete=[found])
             return record
 
-    def _with_earlier_losses(self, record: FilesystemRecord) -> FilesystemRecord:
+    def _with_earlier_losses(self, record: FilesystemRecord, found: FindingRecord) -> FilesystemRecord:
         """Return an adopted file system with the marks that a rescue could not make while it had no record."""
         context = self._context
         if not context.tables.lost:
             return record
-        # A survivor may have missed a whole partition, so the file system may have used any copyset of its pool.
-        pools = {pool for pool, _ in record.partitions}
-        copysets = (each for each in context.tables.copysets.values() if each.pool in pools)
-        is_rescued = any(each.rescue or each.epoch > EPOCH_JUMP for each in copysets)
+        is_rescued = restore_findings.may_have_been_rescued(context.tables, found)
         rescued_ms = max(1, context.now_ms()) if is_rescued else 0
         return replace(record, history=context.rng.getrandbits(63), rescued_ms=rescued_ms)
 

@@ -8,7 +8,7 @@ These findings are records in etcd, unlike those of `curve doctor`. The cluster 
 """
 
 from curve_storage.errors import FailedPrecondition
-from curve_storage.mds.state.records import FindingRecord
+from curve_storage.mds.state.records import EPOCH_JUMP, FindingRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.untrusted import shell_word
 
@@ -23,6 +23,14 @@ MISSING_REMEDY = "Restore a newer backup of the metadata if there is one, or giv
 def may_miss_data(tables: Tables) -> bool:
     """Return whether lost disks may have held data of which restored metadata knows nothing, until that is accepted."""
     return (DATA_MISSING, 0) in tables.findings
+
+
+def may_have_been_rescued(tables: Tables, finding: FindingRecord) -> bool:
+    """Return whether a rescue may have affected the file system of a finding, which has no record to say so."""
+    # A survivor may have missed a whole partition, so the file system may have used any copyset of its pool.
+    pools = {pool for pool, _ in finding.partitions}
+    copysets = (tables.copysets[key] for pool in pools for key in tables.pool_copysets.get(pool, ()))
+    return bool(tables.lost) and any(each.rescue or each.epoch > EPOCH_JUMP for each in copysets)
 
 
 def check_nothing_missing(tables: Tables, action: str) -> None:
