@@ -6,6 +6,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import combinations
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -39,7 +40,7 @@ from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import ListAbandonedRestores
-from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
+from curve_storage.fs.protocol.requests.sessions import EndSession, RenewMaintenance
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.snapshots import CommitSnapshot
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
@@ -1042,22 +1043,100 @@ def test_shared_pvc_that_is_back_in_the_trash_after_a_rescue_is_kept(monkeypatch
     run(scenario, files=True)
 
 
+async def create_orphan(site: Rescuer, mount: RemoteMetadataClient) -> None:
+    """Store an object to which its file does not refer, as if a survivor had missed the write."""
+    name = f"{1:016x}/{await create_file(mount, 'file')}_1_0_4"
+    async with open_session(site.connection, FILESYSTEM) as session:
+        await session.stores.client(0).put(name, b"data")
+
+
+async def expect_orphan_until_acceptance(site: Rescuer) -> None:
+    start_worker(site)
+    await asyncio.sleep(20)
+    assert not site.world.counts["orphans deleted"], "an object was deleted although the rescue is not accepted"
+    await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+    await site.until("the object is deleted", lambda: site.world.counts["orphans deleted"])
+
+
 @slow
 def test_objects_of_files_that_a_rescue_has_lost_stay_until_it_is_accepted() -> None:
     async def scenario(site: Rescuer) -> None:
         await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
-        mount = await site.mount(1)
-        name = f"{1:016x}/{await create_file(mount, 'file')}_1_0_4"
-        async with open_session(site.connection, FILESYSTEM) as session:
-            await session.stores.client(0).put(name, b"data")
+        await create_orphan(site, await site.mount(1))
         await site.rescue_after(partial(asyncio.sleep, 0))
-        start_worker(site)
-        await asyncio.sleep(20)
-        assert not site.world.counts["orphans deleted"]
-        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
-        await site.until("the object is deleted", lambda: site.world.counts["orphans deleted"])
+        await expect_orphan_until_acceptance(site)
 
     run(scenario, files=True)
+
+
+@slow
+def test_restore_of_a_backup_with_newer_members_than_the_survivor_had_does_not_accept_the_rescue() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        mount = await site.mount(1)
+        await asyncio.sleep(1)
+        survivor = next(each for each in site.disks if len(site.tables.copysets_of[site.ids[each]]) == 2)
+        others = [each for each in site.disks if each is not survivor]
+        older = site.back_up_metadata()
+        site.stop(survivor)
+        await create_orphan(site, mount)
+        await site.until("the survivor is replaced", lambda: not site.tables.copysets_of.get(site.ids[survivor]))
+        newer = site.back_up_metadata()
+        await site.lose(*others)
+        site.start(survivor)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, older, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await site.rescue(*others)
+        await site.until_rescued()
+        # The finding `data_missing` advises this.
+        assert "data_missing" in {kind for kind, _ in site.tables.findings}
+        await site.restore_metadata(newer)
+        await expect_orphan_until_acceptance(site)
+
+    run(scenario, files=True, disks=4, replicas=3)
+
+
+@slow
+def test_restore_does_not_accept_the_rescue_of_a_new_copyset_that_has_no_leader() -> None:
+    async def scenario(site: Rescuer) -> None:
+        def machines_of(key: tuple[int, int]) -> list[MetaMachine]:
+            return [each for each in site.world.metaservers if ids[each] in site.tables.copysets[key].members]
+
+        pool = pb.CreatePoolRequest(name="fs_meta", kind=pb.POOL_KIND_META, replicas=3)
+        await site.until("all disks have registered", lambda: all(each.serving for each in site.world.metaservers))
+        await retry_until_ready(lambda: site.mds.topology.CreatePool(pool, timeout=10))
+        await site.until("all replicas exist", lambda: not site.tables.unestablished)
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await create_orphan(site, mount := await site.mount(1))
+        await mount.execute(ROOT_INO, EndSession())
+        backup = site.back_up_metadata()
+        old = set(site.tables.copysets)
+        site.world.chunkservers += (added := [MetaMachine(site.world, number) for number in (7, 8, 9)])
+        site.start(*added)
+        await site.until("the pool has grown", lambda: site.tables.copysets.keys() - old)
+        await asyncio.sleep(20)
+        ids = {each: each.host.member_id for each in site.world.metaservers}
+        await partitions.grow(site.connection, FILESYSTEM, 12)
+        shared = defaultdict(list)
+        for key in site.tables.copysets:
+            for pair in combinations(machines_of(key), 2):
+                shared[pair].append(key)
+        lost, key = next((pair, keys[0]) for pair, keys in shared.items() if len(keys) == 1 and keys[0] not in old)
+        await site.lose(*lost)
+        await site.rescue(*lost)
+        await site.until("the replicas are rebuilt", lambda: site.reasons().keys() == {"data_rescued"})
+
+        third, down, _ = machines_of(key)
+        await site.lose(third, down)
+        await site.rescue(third)
+        await asyncio.sleep(2)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        site.start(down)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await expect_orphan_until_acceptance(site)
+
+    run(scenario, intact_metaservers=3)
 
 
 @slow

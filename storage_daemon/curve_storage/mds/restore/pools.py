@@ -70,8 +70,7 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
             copyset = CopysetRecord(
                 pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=not is_new
             )
-            if isinstance(report, LeaderReport):
-                copyset = replace(copyset, rescue=find_forgotten_rescue(report, recorded_epoch=1))
+            copyset = replace(copyset, rescue=find_forgotten_rescue(report, recorded_epoch=1))
             by_pool.setdefault(pool_id, []).append(copyset)
     return by_pool
 

@@ -578,6 +578,7 @@ class PendingRescue(msgspec.Struct, frozen=True):
     """The decision that `survivor` becomes the only voter of a copyset, with this membership epoch and Raft term.
 
     `is_fenced` is set once the copyset's volumes have new epochs, and the mounts of its file systems are ended.
+    `survivor` and `epoch` are 0 if the takeover has already happened, and a restore of the metadata has found that out.
     """
 
     survivor: int

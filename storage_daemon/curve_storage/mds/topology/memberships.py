@@ -19,6 +19,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.operations import ChangeState, LeaderReport
+from curve_storage.mds.view.reports import ReplicaReport
 
 
 async def store_reported(context: MdsContext, chunkserver: int, keys: list[CopysetKey]) -> None:
@@ -47,13 +48,14 @@ def _updated_record(context: MdsContext, chunkserver: int, key: CopysetKey) -> C
     return None if changed == record else changed
 
 
-def find_forgotten_rescue(report: LeaderReport, recorded_epoch: int) -> PendingRescue | None:
+def find_forgotten_rescue(report: LeaderReport | ReplicaReport, recorded_epoch: int) -> PendingRescue | None:
     """Return the rescue that a copyset has had since `recorded_epoch`, which means that the metadata predates it.
 
     It may not have finished, so its remaining steps must be repeated. Until then, the copyset may lack allocations.
     """
-    if report.epoch >= recorded_epoch + EPOCH_JUMP:
-        return PendingRescue(report.leader, report.epoch, report.term)
+    # The jump may have started below `recorded_epoch`, if the survivor and the metadata of that time were both behind.
+    if report.epoch >= recorded_epoch + EPOCH_JUMP // 2:
+        return PendingRescue(survivor=0, epoch=0, term=report.term)
     return None
 
 
