@@ -207,6 +207,9 @@ def plan_stop(workload: Workload) -> Manifest | None:
     if workload.spec.replicas == 0 and not (is_stopped(workload) and _deletes_claims(workload)):
         return None
     stop = _read_stop(workload) if is_stopped(workload) else Stop(workload.spec.replicas, _deletes_claims(workload))
+    # It may have been scaled up since an unfinished command. A restart with fewer replicas and `whenScaled: Delete`
+    # would delete the PVCs of the others.
+    stop = stop._replace(replicas=max(stop.replicas, workload.spec.replicas))
     return {
         "metadata": {"labels": {MIGRATION_KEY: stop.label}},
         "spec": {"replicas": 0, **(_when_scaled("Retain") if _deletes_claims(workload) else {})},

@@ -395,3 +395,34 @@ def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_t
     tenant.assert_uses("curve", "Delete")
     assert read() == (2, "Delete")
     apply(3, "Retain")
+
+
+def test_late_cancellation_does_not_delete_the_claims_of_replicas_that_were_added_since(tenant: Tenant) -> None:
+    tenant.kubectl.run("label", "namespace", tenant.name, "pod-security.kubernetes.io/enforce-")
+    tenant.kubectl.run("delete", "quota/limits")
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]
+    # Without a kubelet, a pod that has a node takes for ever to terminate.
+    pod_spec = {**tenant.move.pod_spec, "volumes": volumes, "nodeName": "n1"}
+    spec = {
+        "selector": {"matchLabels": {"a": "b"}},
+        "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod_spec},
+        "volumeClaimTemplates": [{"metadata": {"name": "log"}, "spec": SPEC}],
+        "podManagementPolicy": "Parallel",
+        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+    }
+    stateful_set = item("StatefulSet", f"{tenant.name}/web", "apps/v1", spec=spec)
+    tenant.plane.apply(item("ServiceAccount", f"{tenant.name}/default"), stateful_set)
+    wait_until(lambda: tenant.kubectl.find("pod", "web-0"), 60)
+    error = tenant.plugin.error("migrate", "statefulset/web", "--to-class=curve", "--timeout=1", status=4)
+    assert "remains stopped" in error and f"--back-to {tenant.old}" in error
+    tenant.take_steps(tenant.back)
+    tenant.kubectl.run("scale", "statefulset/web", "--replicas=2")
+    wait_until(lambda: tenant.kubectl.find("pod", "web-1"), 60)
+
+    tenant.plugin.run("migrate", "statefulset/web", "--cancel")
+    (restarted,) = tenant.kubectl.objects("statefulset/web")
+    observed = f"--for=jsonpath={{.status.observedGeneration}}={restarted['metadata']['generation']}"
+    tenant.kubectl.run("wait", "statefulset/web", observed)
+    # A PVC that a pod owns is deleted with it.
+    assert not tenant.kubectl.objects("pvc/log-web-1")[0]["metadata"].get("ownerReferences")
+    assert restarted["spec"]["replicas"] == 2

@@ -91,6 +91,14 @@ def test_stop_keeps_the_claims_and_the_restart_restores_what_the_workload_had_at
     assert manifest["spec"] == original and plan_restart(from_manifest(StatefulSet, manifest)) is None
 
 
+def test_restart_keeps_the_replicas_that_were_added_after_an_unfinished_command() -> None:
+    manifest: dict[str, Any] = {}
+    for replicas in (3, 5):
+        merge(manifest, {"spec": {"replicas": replicas}})
+        merge(manifest, plan_stop(from_manifest(StatefulSet, manifest)))
+    assert plan_restart(from_manifest(StatefulSet, manifest)) == {"spec": {"replicas": 5}}
+
+
 def test_stop_leaves_no_annotation_that_a_rollback_would_restore() -> None:
     """A ReplicaSet keeps the annotations of its Deployment, and `kubectl rollout undo` replaces those with them."""
     manifest: dict[str, Any] = {"metadata": {"annotations": {}}, "spec": {"replicas": 2}}
