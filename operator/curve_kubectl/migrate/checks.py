@@ -40,10 +40,14 @@ def find_users(request: Request, observed: Observed) -> list[str]:
     return [pod.name for pod in observed.pods if pod.spec.node_name and request.name in pod.claim_names]
 
 
+def _list_application_nodes(request: Request, observed: Observed) -> list[str]:
+    users = find_users(request, observed)
+    return sorted({pod.spec.node_name for pod in observed.pods if pod.name in users and phase_of(pod) == "Running"})
+
+
 def find_application_node(request: Request, observed: Observed) -> str:
     """Return a node on which a running pod has mounted the source, or "" if there is none or it is ambiguous."""
-    users = find_users(request, observed)
-    nodes = {pod.spec.node_name for pod in observed.pods if pod.name in users and phase_of(pod) == "Running"}
+    nodes = _list_application_nodes(request, observed)
     # Each node has its own directory for such a volume.
     if observed.source_kind.lacks_node and len(nodes) > 1:
         return ""
@@ -91,18 +95,30 @@ def check_start(request: Request, observed: Observed, claim: PersistentVolumeCla
         _check_encryption(request, observed)
         _check_unclaimed_volumes(request, observed)
         _check_size(request, claim, source)
-        node = request.node or find_application_node(request, observed)
-        if observed.source_kind.lacks_node and not node:
-            raise InvalidArgument(
-                f"cannot copy pv/{source.name}: its node affinity does not say which node has its data",
-                todo="Name the node with --node",
-            )
+        if observed.source_kind.lacks_node:
+            _check_node(request, observed, source)
     _check_quotas(request, observed, claim)
     if request.back_to and (users := find_users(request, observed)):
         raise InUse(
             f"cannot go back to another volume while these pods use it: {names.abbreviate(users)}",
             todo="Stop them, and delete those that have completed. Before you scale down a StatefulSet, make sure that "
             "its persistentVolumeClaimRetentionPolicy.whenScaled is not Delete",
+        )
+
+
+def _check_node(request: Request, observed: Observed, source: PersistentVolume) -> None:
+    """Refuse to copy a path on an unknown node, or on one that may only have the files of an earlier pod."""
+    if not (request.node or find_application_node(request, observed)):
+        raise InvalidArgument(
+            f"cannot copy pv/{source.name}: its node affinity does not say which node has its data",
+            todo="Name the node with --node",
+        )
+    nodes = _list_application_nodes(request, observed)
+    if request.node and nodes and request.node not in nodes:
+        raise InvalidArgument(
+            f"cannot copy pv/{source.name} on the node {request.node}: each node may have other files at its path, "
+            f"and the application uses those on {names.abbreviate(nodes)}",
+            todo="Name the application's node with --node. If all nodes have the same files, stop the pods instead",
         )
 
 

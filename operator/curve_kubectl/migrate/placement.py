@@ -83,8 +83,13 @@ def _find_present_node(name: str, objects: NamespaceObjects, local: LocalClass) 
     """Return the node that an unfinished migration has chosen, that of the PVC's pod, or that of its volume."""
     if (recorded := objects.migrations.get(name)) and recorded.node:
         return recorded.node
-    users = (pod.spec.node_name for pod in objects.pods if name in pod.claim_names and not pod.has_ended)
-    return next(filter(None, users), "") or local.node_of(objects.volume_of(name))
+    users = (pod for pod in objects.pods if name in pod.claim_names and not pod.has_ended)
+    nodes = [pod.spec.node_name for pod in users if pod.spec.node_name]
+    volume = objects.volume_of(name)
+    # Each of these nodes may have other files, so the user must choose.
+    if len(set(nodes)) > 1 and volume and lacks_node(volume, local.nodes):
+        return ""
+    return nodes[0] if nodes else local.node_of(volume)
 
 
 def _choose_node(

@@ -190,7 +190,11 @@ ANY_NODE = {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "no
 def test_no_node_is_guessed_for_a_directory_that_could_be_on_any(spec: dict[str, Any]) -> None:
     directory = from_manifest(PersistentVolume, {"spec": {**spec, "capacity": {"storage": "1Gi"}}})
     objects = replace(namespace([web()], WEB), volumes=dict.fromkeys(WEB, directory))
-    assert place(WEB, objects, local_class(a="9Gi", b="9Gi")) == dict.fromkeys(WEB, "")
+    local = local_class(a="9Gi", b="9Gi")
+    assert place(WEB, objects, local) == dict.fromkeys(WEB, "")
+    pods = [from_manifest(Pod, {"spec": mounting(WEB[0], nodeName=node)}) for node in "ba"]
+    assert place(WEB[:1], replace(objects, pods=pods[:1]), local) == {WEB[0]: "b"}
+    assert place(WEB[:1], replace(objects, pods=pods), local) == {WEB[0]: ""}
 
 
 def test_two_replicas_never_get_one_node() -> None:

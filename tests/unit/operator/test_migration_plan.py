@@ -972,6 +972,16 @@ def test_directory_whose_affinity_allows_several_nodes_is_copied_only_on_that_of
     assert "n1" in str(plan_pod()["affinity"]) and "--require-files" in plan_pod()["containers"][0]["command"]
 
 
+def test_directory_is_not_copied_on_a_named_node_while_the_application_uses_that_of_another() -> None:
+    cluster = Kubernetes()
+    cluster.update("old", spec={"hostPath": {"path": "/data"}})
+    cluster.start_application()
+    cluster.settle()
+    with pytest.raises(CurveError, match=r"on the node n2.*on n1"):
+        Command(cluster, replace(MOVE, node="n2")).choose()
+    assert Command(cluster, replace(MOVE, node="n1")).choose().action == "patch"
+
+
 HOLDERS = {
     "does not say which pods it runs: timeout.*kubectl taint node n2": NodeReport(node(), error="timeout"),
     "still runs these deleted pods: app": NodeReport(node(), [running("shop", "app")]),
