@@ -480,6 +480,32 @@ def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(r
 
 
 @slow
+def test_rescue_during_a_restore_waits_for_a_member_that_the_backup_and_the_survivor_lack() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await asyncio.sleep(1)
+        # `current` takes the place of `former` in a copyset whose other members are then lost.
+        current, *lost, former = sorted(site.disks, key=lambda each: len(site.statuses(each)))
+        backup = site.back_up_metadata()
+        site.stop(former)
+        await site.until("the replicas have moved", lambda: not site.tables.copysets_of.get(site.ids[former]))
+        await site.write("/v", "wxyz")
+        await asyncio.sleep(1)
+        await site.lose(current, *lost)
+        site.start(former)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await site.rescue(*lost)
+        await asyncio.sleep(10)
+        site.start(current)
+        await site.until_rescued()
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.expect({"/v": "wxyz"})
+
+    run(scenario, disks=4, replicas=3)
+
+
+@slow
 def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_all_its_data() -> None:
     async def scenario(site: Rescuer) -> None:
         survivor, *others = site.disks

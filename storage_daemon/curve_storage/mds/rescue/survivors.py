@@ -66,12 +66,13 @@ class Assessor:
         best = max(survivors, key=lambda member: (_position(survivors[member]), -member), default=0)
         members = {*record.members, *(survivors[best].voters + survivors[best].outgoing if best else ())}
         # Giving up cannot be undone, and the record lags behind a move, so any disk of the pool might have a replica.
-        if not best:
+        # During a restore, the record and the best replica may both be from before any number of moves.
+        if not best or self._tables.restore is not None:
             place = self._tables.pools[record.pool].place
-            members.update(each.id for each in self._tables.chunkservers.values() if each.place == place)
-            # So might one that restored metadata lacks, whose pool is unknown until it registers.
-            members.update(self._monitor.used_before_restore - self._tables.chunkservers.keys())
-            members = {each for each in members if each in record.members or not self._is_reporting(each)}
+            others = {each.id for each in self._tables.chunkservers.values() if each.place == place}
+            # The pool of a disk that restored metadata lacks is unknown until it registers.
+            others.update(self._monitor.used_before_restore - self._tables.chunkservers.keys())
+            members.update(each for each in others if not self._is_reporting(each))
         # A silent member may complete a quorum, or have more of the log.
         if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):
             return Assessment(Outcome.WAITING, awaited=awaited)
