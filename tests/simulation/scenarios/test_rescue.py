@@ -883,6 +883,8 @@ def test_rescue_ends_the_mounts_of_a_file_system_that_awaits_its_adoption() -> N
         await site.rescue_after(missed)
         # Without this reason, the operator would let scheduled snapshots expire.
         assert str(created.id) in site.reasons().get("data_rescued", "")
+        with pytest.raises(Fenced):
+            await create_file(mounts[0], "late")
         await adopt(site, created)
         renewal = filesystems_pb2.MountRequest(
             name=FILESYSTEM, mount=filesystems_pb2.Mount(id=1, node="node", path="/mnt"), again=True

@@ -268,7 +268,7 @@ class FilesystemRegistry:
             record = FilesystemRecord(
                 id=filesystem_id, name=name, store=store, prefix=prefix, partitions=found.partitions,
                 store_options=dict(options), status=pb.FILESYSTEM_STATUS_READY, created_ms=context.now_ms(),
-                store_table=found.store_table,
+                store_table=found.store_table, ended_mounts=found.ended_mounts,
             )  # fmt: skip
             record = self._with_earlier_losses(key_records.merge(record, found.key_record), found)
             if not trial:

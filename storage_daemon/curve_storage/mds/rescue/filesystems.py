@@ -14,7 +14,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems.mounts import MAX_MOUNTS
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import FilesystemRecord
+from curve_storage.mds.state.records import FilesystemRecord, FindingRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology.orders import RescuedPartition
@@ -56,26 +56,34 @@ class FilesystemRescue:
 
     async def _remove_unadopted_mounts(self, pools: Set[int]) -> None:
         """Remove the mounts of the file systems that a restore has found in these pools. Their adoption marks them."""
-        found = (each for each in self._context.tables.findings.values() if each.kind == restore_findings.FILESYSTEM)
-        for finding in [each for each in found if any(pool in pools for pool, _ in each.partitions)]:
-            async for batch in batches(self._registry.mounts(finding.id), MAX_CHANGES):
-                await self._context.state.commit(delete=batch)
+        for finding in self._list_unadopted():
+            if any(pool in pools for pool, _ in finding.partitions):
+                await self._context.state.commit(replace(finding, ended_mounts=self._list_mounts(finding)))
+                async for batch in batches(self._registry.mounts(finding.id), MAX_CHANGES):
+                    await self._context.state.commit(delete=batch)
+
+    def _list_unadopted(self) -> list[FindingRecord]:
+        return [each for each in self._context.tables.findings.values() if each.kind == restore_findings.FILESYSTEM]
 
     def _find_users_of_fenced_stores(self) -> set[str]:
         tables = self._context.tables
         fenced = (entry for each in tables.rescued_volumes if (entry := tables.entries[each]).needs_repair)
         return {name for volume in fenced for name in find_store_users(tables.filesystems.values(), volume)}
 
-    def _list_mounts(self, record: FilesystemRecord) -> tuple[int, ...]:
+    def _list_mounts(self, record: FilesystemRecord | FindingRecord) -> tuple[int, ...]:
         """Return the IDs of a file system's mounts, after those that a rescue has ended most recently."""
         present = (each.id for each in self._registry.mounts(record.id))
         return tuple(dict.fromkeys((*record.ended_mounts, *present)))[-2 * MAX_MOUNTS :]
 
     def list_partitions(self, key: CopysetKey, *, is_fenced: bool) -> tuple[RescuedPartition, ...]:
         """Return the partitions in a copyset, with the mounts from before its rescue."""
+        records: list[FilesystemRecord | FindingRecord] = [
+            *self._context.tables.filesystems.values(),
+            *self._list_unadopted(),
+        ]
         return tuple(
             RescuedPartition(record.id, number, record.ended_mounts if is_fenced else self._list_mounts(record))
-            for record in self._context.tables.filesystems.values()
+            for record in records
             for number, copyset in enumerate(record.partitions)
             if copyset == key
         )

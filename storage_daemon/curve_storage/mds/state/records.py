@@ -783,6 +783,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
         partitions, store_table, key_record: The partitions, the object stores and the wrapped data key that the
             metaservers have for a file system without a record.
         lacks_key: The file system is encrypted, but partition 0, which has its key record, is lost.
+        ended_mounts: As in `FilesystemRecord`.
     """
 
     kind: str
@@ -792,6 +793,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     store_table: bytes = b""
     key_record: bytes = b""
     lacks_key: bool = False
+    ended_mounts: tuple[int, ...] = ()
 
     @property
     def key(self) -> str:
