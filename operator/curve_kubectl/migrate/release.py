@@ -22,6 +22,9 @@ from curve_kubectl.migrate.steps import Step
 from curve_operator import names
 from curve_storage.untrusted import shell_word
 
+_NO_DEBUGGING_HANDLERS = "Debug endpoints are disabled"
+"""The answer of a healthy kubelet whose configuration forbids the question."""
+
 
 def select_nodes(nodes: Sequence[Node], source: PersistentVolume) -> list[Node]:
     """Return the nodes on which a pod could write to the source. Even a hostPath can be on a shared file system."""
@@ -46,7 +49,9 @@ def await_release(request: Request, observed: Observed, source: PersistentVolume
             cause = "it still reports the volume as in use"
         else:
             continue
-        if report.error or not node.is_ready:
+        if _NO_DEBUGGING_HANDLERS in report.error:
+            cause += ". Set enableDebuggingHandlers: true in its configuration, or cancel the migration"
+        elif report.error or not node.is_ready:
             cause += f". {explain_silent_node(node)}"
         return Step("wait", f"waiting until no pod on the node {node.name} can write to the PVC:", warning=cause)
     return None

@@ -1182,3 +1182,14 @@ def test_files_that_do_not_fit_get_one_larger_volume_while_the_claim_keeps_its_r
         cluster.needed_size = needed
         with pytest.raises(FailedPrecondition, match="too small"):
             Command(cluster, request).run()
+
+
+def test_user_is_not_told_to_power_off_a_ready_node_whose_kubelet_refuses_to_answer() -> None:
+    cluster = in_service()
+    del cluster.objects["app"]
+    ready = node(status={"conditions": [{"type": "Ready", "status": "True"}]})
+    cluster.nodes = [NodeReport(ready, error="Debug endpoints are disabled. (HTTP 405)")]
+    command = Command(cluster, MOVE)
+    assert not command.run()
+    warning = command.choose().warning
+    assert "enableDebuggingHandlers" in warning and "power it off" not in warning
