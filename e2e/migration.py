@@ -152,7 +152,7 @@ class WrittenStatefulSet:
     def install(self) -> None:
         """Install the release on directories of the nodes, and fill them."""
         self._old = {name: add_directory_volume(self._shop, f"data-{name}", node) for node, name in enumerate(_PODS)}
-        self.upgrade("1.0.0", OLD_CLASS, when_scaled="Delete")
+        self.upgrade("1.0.0", OLD_CLASS)
         fill = """
             mkdir /data/files; cd /data/files
             head -c 320M /dev/urandom > large
@@ -162,7 +162,7 @@ class WrittenStatefulSet:
         for name in _PODS:
             self._shop.run(name, fill)
 
-    def upgrade(self, version: str, storage_class: str, *, replicas: int = 3, when_scaled: str = "Retain") -> None:
+    def upgrade(self, version: str, storage_class: str, *, replicas: int = 3) -> None:
         """Install a version of the chart, and wait for its pods."""
         spec = pod("web", "data", "", restart="Always")["spec"] | {"terminationGracePeriodSeconds": 30}
         del spec["volumes"]
@@ -170,7 +170,6 @@ class WrittenStatefulSet:
         data = {"metadata": {"name": "data"}, "spec": claim("data", storage_class=storage_class)["spec"]}
         stateful_set = {
             "replicas": replicas,
-            "persistentVolumeClaimRetentionPolicy": {"whenScaled": when_scaled},
             "selector": {"matchLabels": {"app": "web"}},
             "template": {"metadata": {"labels": {"app": "web"}}, "spec": spec},
             "volumeClaimTemplates": [data],
@@ -223,8 +222,7 @@ def main() -> None:
         release = WrittenStatefulSet(shop, Path(chart))
         release.install()
         if old_plugin:
-            patch = {"spec": {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}}}
-            shop.kubectl("patch", "statefulset/web", f"--patch={json.dumps(patch)}")
+            shop.kubectl("scale", "statefulset/web", "--replicas=0")
             shop.kubectl("wait", "pods", "--all", "--for=delete", "--timeout=5m", timeout=330)
             claims = [f"pvc/data-{name}" for name in _PODS]
             run_plugin(shop, "migrate", *claims, "--to-class", STORAGE_CLASS, program=old_plugin)

@@ -143,11 +143,10 @@ def test_helm_release_moves_while_it_is_written_to_and_can_be_upgraded(shop: Nam
     run_plugin(shop, "migrate", "statefulset/web", "--to-class", STORAGE_CLASS)
     print(f"The pods were stopped for at most {release.verify():.1f} s")
     await_clean_up(shop)
-    spec = shop.get("statefulset", "web")["spec"]
-    assert (spec["replicas"], spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"]) == (3, "Delete")
+    assert shop.get("statefulset", "web")["spec"]["replicas"] == 3
 
-    # These are the fields that the command has changed.
-    release.upgrade("1.0.1", OLD_CLASS, replicas=2, when_scaled="Retain")
+    # This is the field that the command has changed.
+    release.upgrade("1.0.1", OLD_CLASS, replicas=2)
     shop.kubectl("delete", "statefulset", "web", "--cascade=orphan")
     release.upgrade("1.0.2", STORAGE_CLASS)
     release.verify()

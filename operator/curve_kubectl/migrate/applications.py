@@ -17,7 +17,7 @@ from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kube.objects.workloads import StatefulSet, Workload
 from curve_kubectl.migrate.state import Migration
 from curve_operator.names import MIGRATION_KEY
-from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 
 
 class Kind(Enum):
@@ -139,7 +139,7 @@ def select(subjects: Sequence[Subject], objects: NamespaceObjects, *, is_shared:
     # An operator would undo the scaling of its workload, and knows better how to stop its database.
     for workload in (each for each in workloads if each.metadata.controller is None):
         used = [each for each in applications if any(find_replica(workload, name) is not None for name in each.claims)]
-        if used or is_stopped(workload):
+        if used or is_marked(workload):
             joined = Application(
                 tuple(sorted(name for each in used for name in each.claims)),
                 (*(other for each in used for other in each.workloads), workload),
@@ -167,53 +167,57 @@ def _explain_omission(name: str, objects: NamespaceObjects, is_shared: bool | No
     return "it needs no shared file system. To move it there anyway, name it as pvc/NAME"
 
 
-class Stop(NamedTuple):
-    """What a workload had before the command stopped it. `deletes_claims` stands for `whenScaled: Delete`."""
-
-    replicas: int
-    deletes_claims: bool
-
-    @property
-    def label(self) -> str:
-        return f"{self.replicas}-replicas" + ("-delete-when-scaled" if self.deletes_claims else "")
-
-
-def is_stopped(workload: Workload) -> bool:
+def is_marked(workload: Workload) -> bool:
     """Return whether a command has stopped a workload, and has not finished starting it again."""
     return MIGRATION_KEY in workload.metadata.labels
 
 
-def _read_stop(workload: Workload) -> Stop:
-    match = re.fullmatch(r"(\d+)-replicas(-delete-when-scaled)?", workload.metadata.labels[MIGRATION_KEY])
+def is_stopped(workload: Workload) -> bool:
+    """Return whether a command has stopped a workload, and nothing has started it since."""
+    return is_marked(workload) and workload.spec.replicas == 0
+
+
+def _read_replicas(workload: Workload) -> int:
+    """Return the replicas that a marked workload had before it was stopped."""
+    match = re.fullmatch(r"(\d+)-replicas", workload.metadata.labels[MIGRATION_KEY])
     if match is None:
         raise InvalidArgument(
             f"cannot read the label {MIGRATION_KEY} of {describe(workload)}",
             todo="Remove the label, and scale the workload yourself",
         )
-    return Stop(int(match[1]), bool(match[2]))
+    return int(match[1])
 
 
 def _deletes_claims(workload: Workload) -> bool:
     return workload.spec.persistent_volume_claim_retention_policy.when_scaled == "Delete"
 
 
-def _when_scaled(policy: str) -> Manifest:
-    return {"persistentVolumeClaimRetentionPolicy": {"whenScaled": policy}}
+def check_stop(workload: Workload) -> None:
+    """Raise FailedPrecondition if scaling a workload to zero would delete its PVCs.
+
+    The command cannot safely suspend that policy, because a deployment tool may restore it while the pods terminate.
+    """
+    if workload.spec.replicas and _deletes_claims(workload):
+        raise FailedPrecondition(
+            "cannot stop it for the migration, because Kubernetes would delete its PVCs",
+            where=f"{workload.namespace}/{describe(workload)}",
+            todo="Set persistentVolumeClaimRetentionPolicy.whenScaled to Retain in its manifest or Helm values, apply "
+            "that, and repeat the command. You can change it back after the migration",
+        )
 
 
-def plan_stop(workload: Workload) -> Manifest | None:
-    """Return the patch that scales a workload to zero and keeps its PVCs, or None if nothing is left to change."""
-    # A deployment tool that leaves the replicas to an autoscaler restores only the policy, while pods may be left.
-    if workload.spec.replicas == 0 and not (is_stopped(workload) and _deletes_claims(workload)):
+def plan_stop(workload: Workload, *, is_repeated: bool) -> Manifest | None:
+    """Return the patch that scales a workload to zero and keeps its PVCs, or None if nothing is left to change.
+
+    `is_repeated` says that this command has stopped it before. The label of an earlier command may be outdated.
+    """
+    if workload.spec.replicas == 0 and not (is_marked(workload) and _deletes_claims(workload)):
         return None
-    stop = _read_stop(workload) if is_stopped(workload) else Stop(workload.spec.replicas, _deletes_claims(workload))
-    # It may have been scaled up since an unfinished command. A restart with fewer replicas and `whenScaled: Delete`
-    # would delete the PVCs of the others.
-    stop = stop._replace(replicas=max(stop.replicas, workload.spec.replicas))
-    return {
-        "metadata": {"labels": {MIGRATION_KEY: stop.label}},
-        "spec": {"replicas": 0, **(_when_scaled("Retain") if _deletes_claims(workload) else {})},
-    }
+    is_label_valid = is_stopped(workload) or (is_repeated and is_marked(workload))
+    replicas = max(workload.spec.replicas, _read_replicas(workload) if is_label_valid else 0)
+    # The policy may have changed since `check_stop`. Only the user knows when it is safe to restore it.
+    policy = {"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}} if _deletes_claims(workload) else {}
+    return {"metadata": {"labels": {MIGRATION_KEY: f"{replicas}-replicas"}}, "spec": {"replicas": 0, **policy}}
 
 
 def find_stalled_pod(workload: Workload, pods: Sequence[Pod]) -> Pod | None:
@@ -234,8 +238,5 @@ def find_stalled_pod(workload: Workload, pods: Sequence[Pod]) -> Pod | None:
 
 def plan_restart(workload: Workload) -> Manifest | None:
     """Return the patch that gives a stopped workload its replicas again, or None if nothing is left to restore."""
-    stop = _read_stop(workload)
-    spec: Manifest = {"replicas": stop.replicas} if workload.spec.replicas == 0 and stop.replicas else {}
-    if stop.deletes_claims and not _deletes_claims(workload):
-        spec |= _when_scaled("Delete")
-    return {"spec": spec} if spec else None
+    replicas = _read_replicas(workload) if is_stopped(workload) else 0
+    return {"spec": {"replicas": replicas}} if replicas else None

@@ -17,8 +17,10 @@ from curve_kube.objects.workloads import Workload
 from curve_kubectl.client import Kubectl
 from curve_kubectl.migrate.applications import (
     Application,
+    check_stop,
     describe,
     find_stalled_pod,
+    is_marked,
     is_stopped,
     owns,
     plan_restart,
@@ -103,9 +105,7 @@ class Coordinator:
             return []
         claims = application.claims
         is_resumed = any(map(is_stopped, application.workloads))
-        # A PVC that cannot move should be found before the others have been copied.
-        checked = map(self._create_migrator, claims if len(claims) > 1 and not is_resumed else ())
-        if errors := _run_all(Migrator.check, checked, self._parallel):
+        if not is_resumed and (errors := self._check(application)):
             return errors
         migrators = [self._create_migrator(name) for name in claims]
         if not is_resumed and (errors := _run_all(self._prepare, migrators, self._parallel)):
@@ -120,6 +120,16 @@ class Coordinator:
             lambda each: each.run(self._timeout), [each for each in pending if not each.is_done], self._parallel
         )
 
+    def _check(self, application: Application) -> list[CurveError]:
+        """Return the reasons for which an application cannot move, before any of its PVCs has been copied."""
+        if not application.workloads:
+            return []
+        migrators = [self._create_migrator(name) for name in application.claims]
+        if errors := _run_all(Migrator.check, migrators, self._parallel):
+            return errors
+        needs_stop = any(not (each.is_done or each.request.cancel) for each in migrators)
+        return _run_all(check_stop, application.workloads if needs_stop else (), 1)
+
     def _prepare(self, migrator: Migrator) -> None:
         with self._first_passes:
             migrator.run(self._timeout, Goal.READY)
@@ -128,9 +138,12 @@ class Coordinator:
         """Stop the application, and keep it stopped until all its PVCs have their new volumes or have failed."""
         # A cancellation keeps a stopped workload stopped until its PVCs are usable, but stops no other.
         is_cancelling = any(each.request.cancel for each in migrators)
-        workloads = [each for each in application.workloads if is_stopped(each) or not is_cancelling]
-        if workloads and not any(map(is_stopped, workloads)):
+        workloads = [each for each in application.workloads if is_marked(each) or not is_cancelling]
+        if workloads and not is_cancelling and not any(map(is_stopped, workloads)):
             self._await_other_pods(workloads, [each.request.name for each in migrators])
+        # The policy may have changed during the first pass.
+        for current in () if is_cancelling else filter(None, map(self._read, workloads)):
+            check_stop(current)
         whole_copies = threading.Semaphore(self._parallel)
         ended = threading.Event()
 
@@ -143,12 +156,12 @@ class Coordinator:
             while not ended.wait(_GUARD_SECONDS):
                 for workload in workloads:
                     with suppress(CurveError):
-                        self._stop(workload)
+                        self._stop(workload, is_repeated=True)
                         self._delete_stalled_pod(workload)
 
         for workload in workloads:
             with _scaling(workload):
-                self._stop(workload)
+                self._stop(workload, is_repeated=False)
         guardian = threading.Thread(target=guard)
         guardian.start()
         try:
@@ -179,12 +192,15 @@ class Coordinator:
                     todo=f"Stop them, and delete those that have completed. {HOW_TO_CONTINUE}",
                 )
 
-    def _stop(self, workload: Workload) -> None:
-        while not self._interrupted.is_set() and (current := self._read(workload)) and (patch := plan_stop(current)):
+    def _stop(self, workload: Workload, *, is_repeated: bool) -> None:
+        while not self._interrupted.is_set() and (current := self._read(workload)):
+            if (patch := plan_stop(current, is_repeated=is_repeated)) is None:
+                return
             if self._patch(current, patch):
-                is_repeated = is_stopped(current)
                 text = "stopping it again. Suspend the tool that has started it" if is_repeated else "stopping it"
                 self._report(workload, text)
+                if "persistentVolumeClaimRetentionPolicy" in patch["spec"]:
+                    self._report(workload, "changed whenScaled to Retain. Change it back after the migration")
                 return
 
     def _delete_stalled_pod(self, workload: Workload) -> None:
@@ -194,7 +210,7 @@ class Coordinator:
             self._user.call(lambda kube: kube.delete(Pod, pod.name, pod.namespace, uid=pod.uid))
 
     def _restart(self, workload: Workload) -> None:
-        while (current := self._read(workload)) and is_stopped(current):
+        while (current := self._read(workload)) and is_marked(current):
             if patch := plan_restart(current):
                 if self._patch(current, patch):
                     self._report(workload, "starting it again")

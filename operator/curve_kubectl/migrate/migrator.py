@@ -108,7 +108,7 @@ class Migrator:
 
     Attributes:
         request: What the user has asked for.
-        is_done: Whether `run` has seen the end of the migration.
+        is_done: Whether `check` or `run` has seen the end of the migration.
         has_first_pass: Whether the latest record says that the copy begins while the application runs.
     """
 
@@ -136,7 +136,9 @@ class Migrator:
         with self._naming_claim():
             observed = self.observe()
             if find_migration(observed.labelled) is None:
-                self._check_admission(self.choose(observed))
+                step = self.choose(observed)
+                self._check_admission(step)
+                self.is_done = step.action == "done"
 
     @contextmanager
     def _naming_claim(self) -> Iterator[None]:

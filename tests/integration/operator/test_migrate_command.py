@@ -378,10 +378,14 @@ def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_t
     wait_until(lambda: tenant.kubectl.objects("pod/web-0")[0]["metadata"].get("ownerReferences"), 60)
 
     command = ("migrate", "statefulset/web", "--to-class=curve")
+    assert "whenScaled to Retain" in tenant.plugin.error(*command, "--timeout=1", status=5)
+    assert read() == (2, "Delete")
+    tenant.assert_uses("other", "Delete")
+    apply(2, "Retain")
     assert "remains stopped" in tenant.plugin.error(*command, "--timeout=1", status=4)
     assert read() == (0, "Retain")
     tenant.plugin.run("migrate", "statefulset/web", "--cancel")
-    assert read() == (2, "Delete")
+    assert read() == (2, "Retain")
     tenant.assert_uses("other", "Delete")
 
     with ThreadPoolExecutor() as pool:
@@ -393,22 +397,21 @@ def test_stateful_set_stays_stopped_for_the_copy_and_returns_to_its_deployment_t
         wait_until(lambda: tenant.serve() or migration.done(), 300)
     migration.result()
     tenant.assert_uses("curve", "Delete")
-    assert read() == (2, "Delete")
-    apply(3, "Retain")
+    assert read() == (2, "Retain")
+    apply(3, "Delete")
+    assert b"is retained" in tenant.plugin.run(*command).stdout
 
 
-def test_late_cancellation_does_not_delete_the_claims_of_replicas_that_were_added_since(tenant: Tenant) -> None:
+def leave_label(tenant: Tenant) -> None:
+    """Leave a StatefulSet with the label of an unfinished command, and scale it from one replica to two."""
     tenant.kubectl.run("label", "namespace", tenant.name, "pod-security.kubernetes.io/enforce-")
-    tenant.kubectl.run("delete", "quota/limits")
     volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]
     # Without a kubelet, a pod that has a node takes for ever to terminate.
     pod_spec = {**tenant.move.pod_spec, "volumes": volumes, "nodeName": "n1"}
     spec = {
         "selector": {"matchLabels": {"a": "b"}},
         "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod_spec},
-        "volumeClaimTemplates": [{"metadata": {"name": "log"}, "spec": SPEC}],
         "podManagementPolicy": "Parallel",
-        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
     }
     stateful_set = item("StatefulSet", f"{tenant.name}/web", "apps/v1", spec=spec)
     tenant.plane.apply(item("ServiceAccount", f"{tenant.name}/default"), stateful_set)
@@ -418,11 +421,16 @@ def test_late_cancellation_does_not_delete_the_claims_of_replicas_that_were_adde
     tenant.take_steps(tenant.back)
     tenant.kubectl.run("scale", "statefulset/web", "--replicas=2")
     wait_until(lambda: tenant.kubectl.find("pod", "web-1"), 60)
+    set_status(tenant.plane, {"phase": "Running"}, "pod", "-n", tenant.name, "web-1")
 
-    tenant.plugin.run("migrate", "statefulset/web", "--cancel")
-    (restarted,) = tenant.kubectl.objects("statefulset/web")
-    observed = f"--for=jsonpath={{.status.observedGeneration}}={restarted['metadata']['generation']}"
-    tenant.kubectl.run("wait", "statefulset/web", observed)
-    # A PVC that a pod owns is deleted with it.
-    assert not tenant.kubectl.objects("pvc/log-web-1")[0]["metadata"].get("ownerReferences")
-    assert restarted["spec"]["replicas"] == 2
+
+def test_label_of_an_unfinished_command_does_not_stop_an_application_that_runs_again(tenant: Tenant) -> None:
+    leave_label(tenant)
+    command = ("migrate", "statefulset/web")
+    tenant.plugin.error(*command, "--to-class=missing", status=3)
+    assert "stopping it" not in tenant.plugin.error(*command, "--to-class=curve", "--timeout=1", status=4)
+    tenant.plugin.run(*command, "--cancel")
+    (stateful_set,) = tenant.kubectl.objects("statefulset/web")
+    assert MIGRATION_KEY not in stateful_set["metadata"].get("labels", {})
+    assert stateful_set["spec"]["replicas"] == 2
+    assert "deletionTimestamp" not in tenant.kubectl.objects("pod/web-1")[0]["metadata"]

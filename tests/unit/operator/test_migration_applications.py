@@ -80,29 +80,33 @@ def test_claim_that_an_interrupted_command_has_deleted_is_found_by_its_record() 
     assert groups(objects, "sts/web") == {"statefulset/web data-web-0"}
 
 
-def test_stop_keeps_the_claims_and_the_restart_restores_what_the_workload_had_at_first() -> None:
-    original = {"replicas": 3, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}
-    manifest: dict[str, Any] = {}
-    for meddling in (original, {"replicas": 1}, original | {"replicas": 0}):
-        merge(manifest, {"spec": meddling})
-        merge(manifest, plan_stop(from_manifest(StatefulSet, manifest)) or {})
-        assert manifest["spec"] == {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}}
-    merge(manifest, plan_restart(from_manifest(StatefulSet, manifest)))
-    assert manifest["spec"] == original and plan_restart(from_manifest(StatefulSet, manifest)) is None
+def scale(manifest: dict[str, Any], *, is_repeated: bool, **spec: Any) -> None:
+    """Change the spec of a StatefulSet as another tool would, and then stop it."""
+    merge(manifest, {"spec": spec})
+    merge(manifest, plan_stop(from_manifest(StatefulSet, manifest), is_repeated=is_repeated) or {})
 
 
-def test_restart_keeps_the_replicas_that_were_added_after_an_unfinished_command() -> None:
+@pytest.mark.parametrize("replicas", [0, 1, 5])
+def test_policy_that_is_set_during_the_stop_is_withdrawn_and_never_restored(replicas: int) -> None:
     manifest: dict[str, Any] = {}
-    for replicas in (3, 5):
-        merge(manifest, {"spec": {"replicas": replicas}})
-        merge(manifest, plan_stop(from_manifest(StatefulSet, manifest)))
-    assert plan_restart(from_manifest(StatefulSet, manifest)) == {"spec": {"replicas": 5}}
+    scale(manifest, is_repeated=False, replicas=3)
+    scale(manifest, is_repeated=True, replicas=replicas, persistentVolumeClaimRetentionPolicy={"whenScaled": "Delete"})
+    assert manifest["spec"] == {"replicas": 0, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Retain"}}
+    assert plan_restart(from_manifest(StatefulSet, manifest)) == {"spec": {"replicas": max(3, replicas)}}
+
+
+@pytest.mark.parametrize(("replicas", "expected"), [(0, 3), (2, 2), (5, 5)])
+def test_restart_keeps_the_replicas_that_were_chosen_after_an_unfinished_command(replicas: int, expected: int) -> None:
+    manifest: dict[str, Any] = {}
+    for each in (3, replicas):
+        scale(manifest, is_repeated=False, replicas=each)
+    assert plan_restart(from_manifest(StatefulSet, manifest)) == {"spec": {"replicas": expected}}
 
 
 def test_stop_leaves_no_annotation_that_a_rollback_would_restore() -> None:
     """A ReplicaSet keeps the annotations of its Deployment, and `kubectl rollout undo` replaces those with them."""
     manifest: dict[str, Any] = {"metadata": {"annotations": {}}, "spec": {"replicas": 2}}
-    merge(manifest, plan_stop(from_manifest(Deployment, manifest)))
+    merge(manifest, plan_stop(from_manifest(Deployment, manifest), is_repeated=False))
     assert is_stopped(from_manifest(Deployment, manifest)) and not manifest["metadata"]["annotations"]
 
 
