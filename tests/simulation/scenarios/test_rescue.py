@@ -728,6 +728,37 @@ def test_most_current_of_two_survivors_is_awaited_and_chosen() -> None:
     run(lose_three_of_five, disks=5)
 
 
+async def finish_move_without_mds(site: Rescuer) -> None:
+    """Wait until a replica begins to move, and let the move finish while no MDS runs."""
+    while not any(status.membership.learners for each in site.disks for status in site.statuses(each)):
+        await asyncio.sleep(0.0005)
+    for machine in site.world.mds:
+        site.world.kill(machine.process, power=True)
+    await asyncio.sleep(3)
+
+
+@slow
+def test_rescue_waits_for_a_member_that_has_joined_while_the_mds_and_the_survivor_were_down() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await asyncio.sleep(1)
+        # `current` takes the place of `former` in a copyset whose other members are then lost.
+        current, *lost, former = sorted(site.disks, key=lambda each: len(site.statuses(each)))
+        site.stop(former)
+        await site.write("/v", "wxyz")
+        await finish_move_without_mds(site)
+        await site.lose(current, *lost)
+        site.start(former, *site.world.mds)
+        await asyncio.sleep(10)
+        await site.rescue(*lost)
+        await asyncio.sleep(10)
+        site.start(current)
+        await site.until_rescued()
+        await site.expect({"/v": "wxyz"})
+
+    run(scenario, disks=4, replicas=3)
+
+
 @slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:

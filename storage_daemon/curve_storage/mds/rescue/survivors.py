@@ -65,14 +65,8 @@ class Assessor:
             return Assessment(Outcome.QUORUM)
         best = max(survivors, key=lambda member: (_position(survivors[member]), -member), default=0)
         members = {*record.members, *(survivors[best].voters + survivors[best].outgoing if best else ())}
-        # Giving up cannot be undone, and the record lags behind a move, so any disk of the pool might have a replica.
-        # During a restore, the record and the best replica may both be from before any number of moves.
-        if not best or self._tables.restore is not None:
-            place = self._tables.pools[record.pool].place
-            others = {each.id for each in self._tables.chunkservers.values() if each.place == place}
-            # The pool of a disk that restored metadata lacks is unknown until it registers.
-            others.update(self._monitor.used_before_restore - self._tables.chunkservers.keys())
-            members.update(each for each in others if not self._is_reporting(each))
+        # The record and the best replica may both be from before a move, so any disk of the pool might be a member.
+        members.update(self._list_unheard_disks(record.pool))
         # A silent member may complete a quorum, or have more of the log.
         if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):
             return Assessment(Outcome.WAITING, awaited=awaited)
@@ -108,6 +102,15 @@ class Assessor:
         # Leaders report their logs only now and then, so that proves nothing about a replica that was not following.
         was_down = servers[survivor].online_since > servers[leader.leader].last_seen
         return None if was_down or survivor in leader.behind else 0
+
+    def _list_unheard_disks(self, pool: int) -> list[int]:
+        """Return the chunkservers that may belong to a pool, and whose replicas the MDS does not know."""
+        chunkservers = self._tables.chunkservers
+        place = self._tables.pools[pool].place
+        known = (each.id for each in chunkservers.values() if each.place == place)
+        # The pool of a disk that restored metadata lacks is unknown until it registers.
+        unknown = self._monitor.used_before_restore - chunkservers.keys()
+        return [each for each in (*known, *unknown) if not self._is_reporting(each)]
 
     def _is_silent(self, member: int, record: CopysetRecord) -> bool:
         return not self.is_gone(member, record) and member not in self._reports((record.pool, record.id))
