@@ -760,6 +760,27 @@ def test_rescue_waits_for_a_member_that_has_joined_while_the_mds_and_the_survivo
 
 
 @slow
+def test_leader_that_has_just_removed_itself_is_a_survivor() -> None:
+    async def scenario(site: Rescuer) -> None:
+        former, new = site.disks
+        await site.create("/v", "abcd")
+        drain = pb.SetChunkServerStateRequest(chunkserver_id=site.ids[former], admin=pb.ADMIN_STATE_PENDING)
+        await site.call(site.mds.topology.SetChunkServerState, drain)
+        await finish_move_without_mds(site)
+        [moved] = [each.group for each in site.statuses(former) if each.membership.voters == (site.ids[new],)]
+        await site.lose(new)
+        site.start(*site.world.mds)
+        await asyncio.sleep(10)
+        await site.rescue(new)
+        await asyncio.sleep(20)
+        assert moved in {each.group for each in site.statuses(former)}, "the last replica was deleted"
+        assert [each.role for each in site.statuses(former)] == [Role.LEADER]
+        assert "/v" in site.reasons()["data_rescued"]
+
+    run(scenario, disks=2, replicas=1)
+
+
+@slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:
         survivor, second, third = site.disks

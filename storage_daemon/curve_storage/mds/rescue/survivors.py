@@ -1,8 +1,8 @@
 """Decide what becomes of the copysets that have members on lost disks. This module performs no I/O.
 
 The replicas' own memberships count, and not the copyset's record, which lags behind a membership change. A *survivor*
-is an intact replica on a disk that is not lost. A member is *gone* if it can never vote again: its disk is lost or
-retired, or its replica is corrupt or missing. It is *silent* if the MDS does not know the state of its replica.
+is an intact replica on a disk that is neither lost nor retired. A member is *gone* if it can never vote again: its disk
+is lost or retired, or its replica is corrupt or missing. It is *silent* if the MDS does not know its replica's state.
 """
 
 from collections.abc import Collection, Set
@@ -60,7 +60,9 @@ class Assessor:
     def assess(self, key: CopysetKey) -> Assessment:
         """Return whether a copyset can still elect a leader, and otherwise from which replica it can continue."""
         record = self._tables.copysets[key]
-        survivors = {member: report for member, report in self._reports(key).items() if _is_member(member, report)}
+        # A leader that has removed itself has the whole log, although it is no member. A new replica may be empty.
+        reports = self._reports(key).items()
+        survivors = {member: report for member, report in reports if report.last_index or _is_member(member, report)}
         if any(_can_be_elected(report, survivors) for report in survivors.values()):
             return Assessment(Outcome.QUORUM)
         best = max(survivors, key=lambda member: (_position(survivors[member]), -member), default=0)
@@ -81,8 +83,7 @@ class Assessor:
 
     def is_gone(self, member: int, record: CopysetRecord) -> bool:
         """Return whether a member of a copyset can never vote in it again."""
-        known = self._tables.chunkservers.get(member)
-        if member in self._lost or (known is not None and known.admin == RETIRED):
+        if self._has_left(member):
             return True
         if not self._is_reporting(member):
             return False
@@ -115,6 +116,11 @@ class Assessor:
     def _is_silent(self, member: int, record: CopysetRecord) -> bool:
         return not self.is_gone(member, record) and member not in self._reports((record.pool, record.id))
 
+    def _has_left(self, member: int) -> bool:
+        """Return whether a chunkserver is lost or retired."""
+        known = self._tables.chunkservers.get(member)
+        return member in self._lost or (known is not None and known.admin == RETIRED)
+
     def _is_reporting(self, member: int) -> bool:
         state = self._monitor.servers.get(member)
         if state is None or not state.has_full_report or state.beat.disk is DiskState.ERROR:
@@ -122,14 +128,14 @@ class Assessor:
         return self._monitor.online(member, self._now) is OnlineState.ONLINE
 
     def _reports(self, key: CopysetKey) -> dict[int, ReplicaReport]:
-        """Return the reports of a copyset's intact replicas on the disks that work and are not lost."""
-        holders = (each for each in self._monitor.holders.get(key, ()) if each not in self._lost)
+        """Return the reports of a copyset's intact replicas on the disks that work and have not left."""
+        holders = (each for each in self._monitor.holders.get(key, ()) if not self._has_left(each))
         reports = {each: self._monitor.servers[each].replicas[key] for each in holders if self._is_reporting(each)}
         return {member: report for member, report in reports.items() if not report.corrupt}
 
 
 def _is_member(member: int, report: ReplicaReport) -> bool:
-    """Return whether a replica is in its own membership. A new one is not until it has caught up, and may be empty."""
+    """Return whether a replica is in its own membership, without which it does not vote."""
     return member in report.voters or member in report.outgoing or member in report.learners
 
 
@@ -140,7 +146,8 @@ def _position(report: ReplicaReport) -> tuple[int, int]:
 
 def _can_be_elected(candidate: ReplicaReport, survivors: dict[int, ReplicaReport]) -> bool:
     """Return whether the survivors that would vote for a replica are a quorum of its membership."""
-    votes = {member for member, report in survivors.items() if _position(report) <= _position(candidate)}
+    members = (member for member, report in survivors.items() if _is_member(member, report))
+    votes = {member for member in members if _position(survivors[member]) <= _position(candidate)}
     return _is_majority(votes, candidate.voters) and (not candidate.outgoing or _is_majority(votes, candidate.outgoing))
 
 
