@@ -781,6 +781,31 @@ def test_leader_that_has_just_removed_itself_is_a_survivor() -> None:
 
 
 @slow
+def test_rescue_does_not_wait_for_a_former_member_of_a_copyset_that_was_new_in_the_backup() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
+        await site.call(site.mds.topology.CreatePool, pb.CreatePoolRequest(name="default", replicas=3, copysets=2))
+        backup = site.back_up_metadata()
+        await site.until("all replicas exist", lambda: not site.tables.unestablished)
+        await site.create("/v", "abcd")
+        await asyncio.sleep(1)
+        _, *lost, former = sorted(site.disks, key=lambda each: len(site.statuses(each)))
+        site.stop(former)
+        await site.until("the replicas have moved", lambda: not site.tables.copysets_of.get(site.ids[former]))
+        site.start(former)
+        await site.until("its replicas are removed", lambda: former.serving and not site.statuses(former))
+        await site.lose(*lost)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await site.rescue(*lost)
+        await site.until_rescued()
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=4, replicas=3)
+
+
+@slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:
         survivor, second, third = site.disks

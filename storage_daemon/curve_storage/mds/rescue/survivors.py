@@ -87,9 +87,12 @@ class Assessor:
             return True
         if not self._is_reporting(member):
             return False
-        report = self._monitor.servers[member].replicas.get((record.pool, record.id))
-        # The missing replica of a new copyset has yet to be created.
-        return record.established if report is None else report.corrupt
+        key = record.pool, record.id
+        if (report := self._monitor.servers[member].replicas.get(key)) is not None:
+            return report.corrupt
+        # The missing replica of a new copyset has yet to be created. A restored record may call one new that has
+        # changed its members since.
+        return record.established or any(each.epoch > 1 for each in self._reports(key).values())
 
     def count_missing_entries(self, key: CopysetKey, survivor: int) -> int | None:
         """Return how many entries a survivor lacks at least, or None if the reports do not tell."""
