@@ -728,9 +728,9 @@ def test_most_current_of_two_survivors_is_awaited_and_chosen() -> None:
     run(lose_three_of_five, disks=5)
 
 
-async def finish_move_without_mds(site: Rescuer) -> None:
-    """Wait until a replica begins to move, and let the move finish while no MDS runs."""
-    while not any(status.membership.learners for each in site.disks for status in site.statuses(each)):
+async def finish_move_without_mds(site: Rescuer, target: StorageMachine) -> None:
+    """Wait until a replica begins to move to `target`, and let the move finish while no MDS runs."""
+    while not any(site.ids[target] in each.membership.learners for each in site.statuses(target)):
         await asyncio.sleep(0.0005)
     for machine in site.world.mds:
         site.world.kill(machine.process, power=True)
@@ -746,7 +746,8 @@ def test_rescue_waits_for_a_member_that_has_joined_while_the_mds_and_the_survivo
         current, *lost, former = sorted(site.disks, key=lambda each: len(site.statuses(each)))
         site.stop(former)
         await site.write("/v", "wxyz")
-        await finish_move_without_mds(site)
+        await finish_move_without_mds(site, current)
+        assert [site.ids[current] in each.membership.voters for each in site.statuses(current)] == [True, True]
         await site.lose(current, *lost)
         site.start(former, *site.world.mds)
         await asyncio.sleep(10)
@@ -766,7 +767,7 @@ def test_leader_that_has_just_removed_itself_is_a_survivor() -> None:
         await site.create("/v", "abcd")
         drain = pb.SetChunkServerStateRequest(chunkserver_id=site.ids[former], admin=pb.ADMIN_STATE_PENDING)
         await site.call(site.mds.topology.SetChunkServerState, drain)
-        await finish_move_without_mds(site)
+        await finish_move_without_mds(site, new)
         [moved] = [each.group for each in site.statuses(former) if each.membership.voters == (site.ids[new],)]
         await site.lose(new)
         site.start(*site.world.mds)
