@@ -807,6 +807,28 @@ def test_rescue_does_not_wait_for_a_former_member_of_a_copyset_that_was_new_in_t
 
 
 @slow
+def test_restore_ends_although_a_lost_copyset_had_left_all_the_disks_that_the_backup_names() -> None:
+    async def scenario(site: Rescuer) -> None:
+        former, new = site.disks
+        await site.create("/v", "abcd")
+        backup = site.back_up_metadata()
+        request = partial(pb.SetChunkServerStateRequest, chunkserver_id=site.ids[former])
+        await site.call(site.mds.topology.SetChunkServerState, request(admin=pb.ADMIN_STATE_PENDING))
+        await finish_move_without_mds(site, new)
+        site.start(*site.world.mds)
+        await site.call(site.mds.topology.SetChunkServerState, request(admin=pb.ADMIN_STATE_READWRITE))
+        await site.until("the old replica is removed", lambda: not site.statuses(former))
+        await site.lose(new)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await site.rescue(new)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        assert len(site.tables.lost_copysets) == 2
+
+    run(scenario, disks=2, replicas=1)
+
+
+@slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:
         survivor, second, third = site.disks

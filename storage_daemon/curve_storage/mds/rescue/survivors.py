@@ -50,6 +50,9 @@ class Assessor:
     def is_affected(self, key: CopysetKey) -> bool:
         """Return whether a copyset has a lost voter, according to its record or to one of its replicas."""
         record = self._tables.copysets[key]
+        # Since the backup, all replicas may have moved to disks that are now lost. No report would show that.
+        if self._tables.restore is not None and self._lost and self._has_vanished(record):
+            return True
         voters = set(record.members)
         for report in self._reports(key).values():
             # A replica with an older epoch has left the copyset, or has yet to learn of a completed change.
@@ -106,6 +109,11 @@ class Assessor:
         # Leaders report their logs only now and then, so that proves nothing about a replica that was not following.
         was_down = servers[survivor].online_since > servers[leader.leader].last_seen
         return None if was_down or survivor in leader.behind else 0
+
+    def _has_vanished(self, record: CopysetRecord) -> bool:
+        """Return whether all recorded members of a copyset are gone, and only lost disks have reported a replica."""
+        holders = self._monitor.holders.get((record.pool, record.id), ())
+        return set(holders) <= self._lost and all(self.is_gone(each, record) for each in record.members)
 
     def _list_unheard_disks(self, pool: int) -> list[int]:
         """Return the chunkservers that may belong to a pool, and whose replicas the MDS does not know."""
