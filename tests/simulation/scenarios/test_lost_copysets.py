@@ -484,10 +484,13 @@ def test_restore_after_a_rescue_waits_for_a_copyset_that_is_only_down() -> None:
         offset = await write_outside(admin, rescued)
         machines = {each.host.member_id: each for each in world.chunkservers}
         down, lost = admin.tables.copysets[silent].members, admin.tables.copysets[rescued].members[1:]
-        for member in (*down, *lost):
+        for member in lost:
             world.kill(machines[member].process, power=True)
         await asyncio.sleep(5)
         await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=map(str, lost)))
+        await admin.until("the survivor is chosen", lambda: admin.tables.rescuing)
+        for member in down:
+            world.kill(machines[member].process, power=True)
         await admin.until("the survivor has taken over", lambda: admin.tables.copysets[rescued].epoch > EPOCH_JUMP)
         await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True))
         await asyncio.sleep(20)
