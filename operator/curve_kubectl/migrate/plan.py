@@ -39,9 +39,11 @@ from curve_kubectl.migrate.steps import (
     explain_cancelling,
     find_original,
     patch_volume,
+    refuse_replacement,
     release_volume,
     write_record,
 )
+from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import FailedPrecondition
 
 
@@ -73,6 +75,8 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool, u
         return plan_clean_up(observed, None) or plan_start(request, observed, is_new_command=is_new_command)
     source, migration = found
     if step := plan_clean_up(observed, found):
+        return step
+    if step := _plan_for_replacement(request, observed, source, migration):
         return step
     state = _assess_destination(request, observed, source, migration)
     destination = observed.volumes[migration.destination] if state is _Destination.USABLE else None
@@ -113,6 +117,26 @@ def _resolve_cancellation(request: Request, observed: Observed, found: RecordedM
     if is_decided and migration.destination != source.name:
         return dataclasses.replace(request, to_class=migration.to_class, back_to=migration.back_to)
     return dataclasses.replace(request, back_to=source.name)
+
+
+def _plan_for_replacement(
+    request: Request, observed: Observed, source: PersistentVolume, migration: Migration
+) -> Step | None:
+    """Return the step that ends the migration if the PVC was created again on another volume, and is to keep that.
+
+    The application may have been installed again on purpose, or a tool may have replaced the PVC with an empty one.
+    Only the user knows which, so not even a cancellation chooses. Raises AlreadyExists.
+    """
+    claim, present = observed.claim, observed.volume_of(observed.claim)
+    if claim is None or claim.is_deleting or present is None or present.name in (source.name, migration.destination):
+        return None
+    if request.back_to == present.name:
+        return release_volume(request, source, annotations={MIGRATION_KEY: None})
+    # The application must not be stopped for a switch that would be refused. If it has been stopped, the switch first
+    # reserves the destination, so that a controller cannot replace the PVC with an empty one again.
+    if migration.is_in_service:
+        raise refuse_replacement(request, claim, source)
+    return None
 
 
 def _assess_destination(

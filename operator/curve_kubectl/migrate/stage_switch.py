@@ -28,12 +28,12 @@ from curve_kubectl.migrate.steps import (
     delete_object,
     hand_over,
     patch_volume,
+    refuse_replacement,
     reserve_volume,
     touch_claim,
     wait_for_deletion,
 )
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
-from curve_storage.errors import AlreadyExists
 
 
 def plan_switch(
@@ -66,22 +66,22 @@ def plan_switch(
         finalizers = ", ".join(claim.metadata.finalizers)
         return Step("wait", f"waiting for the finalizers of the PVC: {finalizers}")
     if claim.spec.volume_name not in ("", destination.name):
-        return _delete_original(claim, source, migration, destination)
+        return _delete_original(request, claim, source, migration, destination)
     if observed.volume_of(claim) is None:
         return Step("wait", "waiting for Kubernetes to bind the PVC")
     return _finish(request, source, migration, destination)
 
 
 def _delete_original(
-    claim: PersistentVolumeClaim, source: PersistentVolume, migration: Migration, destination: PersistentVolume
+    request: Request,
+    claim: PersistentVolumeClaim,
+    source: PersistentVolume,
+    migration: Migration,
+    destination: PersistentVolume,
 ) -> Step:
     """Return the next step towards deleting a PVC that names another volume. Only the original PVC is ever deleted."""
     if claim.uid != migration.claim["uid"]:
-        raise AlreadyExists(
-            f"cannot give the PVC its data: it was created again by someone else, for pv/{claim.spec.volume_name}",
-            todo="Suspend the tool that has created it, save anything that was written to it, delete it, and "
-            f"repeat the command. The data is retained in pv/{destination.name}",
-        )
+        raise refuse_replacement(request, claim, destination)
     # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
     if phase_of(destination) != "Available":
         return Step("wait", f"waiting for pv/{destination.name} to become available")

@@ -32,6 +32,7 @@ from curve_kubectl.migrate.state import (
 )
 from curve_operator import names
 from curve_operator.names import MIGRATION_KEY
+from curve_storage.errors import AlreadyExists
 
 POLICY_FIELD = "persistentVolumeReclaimPolicy"
 
@@ -106,12 +107,12 @@ def take_source(request: Request, source: PersistentVolume, migration: Migration
     )
 
 
-def release_volume(request: Request, volume: PersistentVolume) -> Step:
+def release_volume(request: Request, volume: PersistentVolume, **metadata: Any) -> Step:
     """Return the step that retains a PersistentVolume and prevents any new PVC from binding to its stale data."""
     return patch_volume(
         volume,
         f"retaining pv/{volume.name}",
-        {"labels": {MIGRATION_KEY: request.key}},
+        {"labels": {MIGRATION_KEY: request.key}, **metadata},
         # No PVC has the volume's UID.
         claimRef=claim_ref_patch(request.namespace, request.name, volume.uid),
         persistentVolumeReclaimPolicy="Retain",
@@ -160,6 +161,18 @@ def wait_for_deletion(pods: Sequence[str]) -> Step:
 
 def explain_cancelling(request: Request, source: PersistentVolume) -> str:
     return f"To cancel the migration, run: {request.format_command('--back-to', source.name)}"
+
+
+def refuse_replacement(request: Request, claim: PersistentVolumeClaim, retained: PersistentVolume) -> AlreadyExists:
+    """Return the error for a PVC that someone has created again for another volume. The user must choose its data."""
+    volume = claim.spec.volume_name
+    keeping = f". To keep pv/{volume} instead and end the migration, run: {request.format_command('--back-to', volume)}"
+    return AlreadyExists(
+        f"cannot give the PVC its data: it was created again by someone else, for pv/{volume}",
+        todo=f"Its former data is retained in pv/{retained.name}. To use that, suspend the tool that has created the "
+        "PVC, stop its pods, save anything that was written to it, delete it, and repeat the command"
+        + (keeping if phase_of(claim) == "Bound" else ""),
+    )
 
 
 def find_original(observed: Observed, migration: Migration) -> PersistentVolumeClaim | None:

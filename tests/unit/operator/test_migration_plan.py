@@ -931,6 +931,56 @@ def test_alias_that_is_deleted_with_the_policy_delete_takes_no_data_with_it(is_v
     cluster.assert_intact("block", volumes=2)
 
 
+def reinstall(cluster: Kubernetes) -> str:
+    """Delete the application and its PVC, install both again, and return the name of the PVC's new volume."""
+    cluster.objects.pop("app", None)
+    cluster.delete("data")
+    cluster.settle()
+    cluster.create(manifest())
+    cluster.settle()
+    volume = name_of(cluster.volume_of(cluster.claim))
+    cluster.stored[volume] = cluster.acknowledged = 1000
+    cluster.start_application()
+    cluster.settle()
+    return volume
+
+
+def test_application_is_not_stopped_for_the_unfinished_migration_of_a_claim_that_has_been_replaced() -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    volume = reinstall(cluster)
+    with pytest.raises(AlreadyExists, match=f"retained in pv/old.*--back-to {volume}"):
+        choose_step(MOVE, cluster.observe(), is_new_command=True, until_ready=True)
+    cluster.delete("app")
+    cluster.delete("data")
+    cluster.acknowledged = cluster.stored["old"]
+    cluster.settle()
+    assert Command(cluster, MOVE).run()
+    cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+@pytest.mark.parametrize("steps", [1, 8])
+@pytest.mark.parametrize("build", [Kubernetes, in_service])
+def test_claim_that_has_been_replaced_during_an_unfinished_migration_can_keep_its_volume(
+    build: Callable[[], Kubernetes], steps: int, cancels: bool
+) -> None:
+    cluster = build()
+    Command(cluster, MOVE).run(steps)
+    volume = reinstall(cluster)
+    old_data = cluster.stored["old"]
+    cluster.delete("app")
+    with pytest.raises(AlreadyExists, match=f"--back-to {volume}"):
+        Command(cluster, replace(MOVE, to_class="", cancel=True) if cancels else MOVE).run()
+    assert "pv/old is retained" in Command(cluster, replace(BACK, back_to=volume)).run()
+    cluster.settle()
+    observed = cluster.observe()
+    assert name_of(cluster.volume_of(cluster.claim)) == volume and not observed.temporary
+    assert {each.status.phase for each in observed.labelled} == {"Released"} and cluster.stored["old"] == old_data
+    assert Command(cluster, MOVE).run()
+    assert cluster.stored[name_of(cluster.volume_of(cluster.claim))] == cluster.acknowledged
+
+
 def test_source_that_is_being_deleted_stays_with_its_claim() -> None:
     cluster = in_service()
     Command(cluster, MOVE).run(15)
