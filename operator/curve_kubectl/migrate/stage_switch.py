@@ -67,7 +67,8 @@ def plan_switch(
         return Step("wait", f"waiting for the finalizers of the PVC: {finalizers}")
     if claim.spec.volume_name not in ("", destination.name):
         return _delete_original(request, claim, source, migration, destination)
-    if observed.volume_of(claim) is None:
+    # The PVC's phase may be outdated, and the policy Delete would destroy a volume whose phase is still Released.
+    if observed.volume_of(claim) is None or phase_of(destination) != "Bound":
         return Step("wait", "waiting for Kubernetes to bind the PVC")
     return _finish(request, source, migration, destination)
 

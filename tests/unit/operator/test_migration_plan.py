@@ -685,6 +685,24 @@ def test_cancellation_retains_a_source_whose_policy_was_reverted_while_its_claim
     cluster.assert_intact("other", volumes=2)
 
 
+def test_cancellation_does_not_give_the_policy_delete_to_a_source_that_is_still_released() -> None:
+    """A provisioner deletes such a volume without looking for its PVC, whose phase Kubernetes updates only later."""
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    for _ in range(2):
+        cluster.take(command.choose())
+    temporary = find_migration(cluster.observe().labelled)[1].source_claim
+    cluster.reconcile(temporary)
+    del cluster.objects[temporary]
+    cluster.reconcile("old")
+    cancellation = Command(cluster, BACK)
+    for _ in range(4):
+        cluster.take(cancellation.choose())
+    assert (phase_of(cluster.objects["old"]), policy_of(cluster.objects["old"])) == ("Released", "Retain")
+    assert cancellation.run()
+    cluster.assert_intact("other", volumes=1)
+
+
 def test_result_of_a_pod_does_not_count_for_another_target() -> None:
     """The command reads the pods before the PVCs, so it can see a pod that has been deleted with its target."""
     cluster = Kubernetes()
