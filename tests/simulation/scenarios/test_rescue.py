@@ -828,6 +828,54 @@ def test_restore_ends_although_a_lost_copyset_had_left_all_the_disks_that_the_ba
     run(scenario, disks=2, replicas=1)
 
 
+async def move_copysets_away(site: Rescuer, former: list[StorageMachine]) -> None:
+    """Stop these disks one by one, each until its replicas have moved. They stay down."""
+    for machine in former:
+        site.stop(machine)
+        await site.until("the replicas have moved", partial(is_unused, site, machine))
+
+
+def is_unused(site: Rescuer, machine: StorageMachine) -> bool:
+    return not site.tables.copysets_of.get(site.ids[machine])
+
+
+async def recreate_pool(site: Rescuer) -> tuple[dict[str, bytes], list[StorageMachine], list[StorageMachine]]:
+    """Create a pool with one copyset. Return a backup in which that is new, its members, and the other disks."""
+    await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
+    await site.call(site.mds.topology.CreatePool, pb.CreatePoolRequest(name="default", replicas=3, copysets=1))
+    backup = site.back_up_metadata()
+    await site.until("all replicas exist", lambda: not site.tables.unestablished)
+    others = [each for each in site.disks if is_unused(site, each)]
+    return backup, [each for each in site.disks if each not in others], others
+
+
+@slow
+@pytest.mark.parametrize("backup_has_copyset", [True, False])
+def test_restore_ends_although_only_a_former_member_has_a_replica(backup_has_copyset: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup = site.back_up_metadata()
+        _, former, current = await recreate_pool(site)
+        await site.create("/v", "abcd")
+        await asyncio.sleep(1)
+        if backup_has_copyset:
+            backup = site.back_up_metadata()
+        stale, *emptied = former
+        await move_copysets_away(site, former)
+        site.start(*emptied)
+        await site.until("their replicas are removed", lambda: all(m.serving and not site.statuses(m) for m in emptied))
+        await site.lose(*current)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        site.start(stale)
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await site.rescue(*current)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.accept("/v")
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=6, replicas=3)
+
+
 @slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:

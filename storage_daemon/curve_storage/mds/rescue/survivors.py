@@ -50,15 +50,15 @@ class Assessor:
     def is_affected(self, key: CopysetKey) -> bool:
         """Return whether a copyset has a lost voter, according to its record or to one of its replicas."""
         record = self._tables.copysets[key]
-        # Since the backup, all replicas may have moved to disks that are now lost. No report would show that.
-        if self._tables.restore is not None and self._lost and self._has_vanished(record):
-            return True
         voters = set(record.members)
         for report in self._reports(key).values():
             # A replica with an older epoch has left the copyset, or has yet to learn of a completed change.
             if report.epoch >= record.epoch:
                 voters.update(report.voters, report.outgoing)
-        return not self._lost.isdisjoint(voters)
+        if not self._lost.isdisjoint(voters):
+            return True
+        # Since the backup, the copyset may have moved to disks that are now lost. No report would name them.
+        return self._tables.restore is not None and bool(self._lost) and self._has_moved(record, voters)
 
     def assess(self, key: CopysetKey) -> Assessment:
         """Return whether a copyset can still elect a leader, and otherwise from which replica it can continue."""
@@ -110,10 +110,11 @@ class Assessor:
         was_down = servers[survivor].online_since > servers[leader.leader].last_seen
         return None if was_down or survivor in leader.behind else 0
 
-    def _has_vanished(self, record: CopysetRecord) -> bool:
-        """Return whether all recorded members of a copyset are gone, and only lost disks have reported a replica."""
-        holders = self._monitor.holders.get((record.pool, record.id), ())
-        return set(holders) <= self._lost and all(self.is_gone(each, record) for each in record.members)
+    def _has_moved(self, record: CopysetRecord, voters: Set[int]) -> bool:
+        """Return whether a copyset has left one of these voters, and all the replicas that remain are intact."""
+        key = record.pool, record.id
+        holders = {each for each in self._monitor.holders.get(key, ()) if not self._has_left(each)}
+        return holders == self._reports(key).keys() and any(self.is_gone(each, record) for each in voters)
 
     def _list_unheard_disks(self, pool: int) -> list[int]:
         """Return the chunkservers that may belong to a pool, and whose replicas the MDS does not know."""

@@ -78,15 +78,16 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
 def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> LeaderReport | ReplicaReport | None:
     """Return the report with a copyset's members: normally its leader's, or None while it has no leader.
 
-    The newest replica's report is used if the copyset needs its record in order to get a leader. That is so if a voter
+    The newest replica's report is used if the copyset needs its record in order to get a leader. That is so if a disk
     was declared lost, which may require a rescue, or if the copyset is still being created.
     """
     if key in monitor.leaders:
         return monitor.leaders[key]
     reports = (monitor.servers[holder].replicas[key] for holder in sorted(monitor.holders[key]))
     newest = max(reports, key=lambda report: report.epoch)
-    has_lost_voter = not tables.lost.isdisjoint((*newest.voters, *newest.outgoing))
-    return newest if has_lost_voter or _is_being_created(tables, monitor, key) else None
+    # A replica with a log may have missed moves, so that a lost disk is a voter without its knowledge.
+    possible_lost_voters = tables.lost if newest.last_index else tables.lost & {*newest.voters, *newest.outgoing}
+    return newest if possible_lost_voters or _is_being_created(tables, monitor, key) else None
 
 
 def _is_being_created(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> bool:
