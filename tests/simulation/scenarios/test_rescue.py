@@ -877,6 +877,55 @@ def test_restore_ends_although_only_a_former_member_has_a_replica(backup_has_cop
 
 
 @slow
+def test_restore_creates_no_empty_replicas_of_a_copyset_whose_members_are_all_silent() -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup, (survivor, *former), lost = await recreate_pool(site)
+        await site.create("/v", "abcd")
+        await move_copysets_away(site, former)
+        site.start(*former)
+        await site.until("their replicas are removed", lambda: all(m.serving and not site.statuses(m) for m in former))
+        await site.lose(survivor, *lost)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await asyncio.sleep(15)
+        site.start(survivor)
+        await asyncio.sleep(5)
+        await site.rescue(*lost)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=5, replicas=3)
+
+
+@slow
+@pytest.mark.parametrize("returns", [True, False])
+def test_restore_gives_a_stale_member_no_quorum_with_an_empty_replica(returns: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup, (stale, former, member), [new] = await recreate_pool(site)
+        await site.create("/v", "abcd")
+        await asyncio.sleep(1)
+        site.stop(former)
+        # The member misses the move, which the others finish when the former one is back.
+        while site.ids[new] not in site.world.term().context.operations.by_target:
+            await asyncio.sleep(0.0005)
+        site.stop(stale)
+        site.start(former)
+        await site.until("its replica is removed", lambda: former.serving and not site.statuses(former))
+        await site.write("/v", "wxyz")
+        await site.lose(member, new)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        site.start(stale)
+        await asyncio.sleep(20)
+        if returns:
+            site.start(member, new)
+        else:
+            await site.rescue(member, new)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        assert await site.read("/v") == "wxyz" or "/v" in site.reasons().get("data_rescued", ""), "writes are missing"
+
+    run(scenario, disks=4, replicas=3)
+
+
+@slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:
         survivor, second, third = site.disks

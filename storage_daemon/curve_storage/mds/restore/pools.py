@@ -92,10 +92,9 @@ def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -
 
 def _is_being_created(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> bool:
     """Return whether all members of a copyset have listed their replicas, and none has ever had an entry of its log."""
-    reports = [monitor.servers[holder].replicas[key] for holder in monitor.holders[key]]
-    if key in monitor.leaders or any(each.last_index or each.corrupt or each.epoch != 1 for each in reports):
+    if key in monitor.leaders or monitor.has_been_used(key):
         return False
-    voters = {voter for each in reports for voter in each.voters}
+    voters = {voter for holder in monitor.holders[key] for voter in monitor.servers[holder].replicas[key].voters}
     return bool(voters) and voters <= find_reported(monitor) - tables.lost
 
 

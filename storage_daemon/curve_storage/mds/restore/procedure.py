@@ -168,6 +168,7 @@ class RestoreProcedure:
             )
             awaited = sorted({each for members in silent.values() for each in members} - context.tables.lost)
             if not (leaderless or awaited):
+                context.monitor.has_restore_heard_enough = True
                 return set(silent)
             if leaderless:
                 await self._wait_for(dict.fromkeys(leaderless, "no leader"))

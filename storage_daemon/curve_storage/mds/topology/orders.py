@@ -145,14 +145,11 @@ class OrderPlanner:
         The backup may predate the copyset's first start, and the copyset may have different members by now. The result
         is always False if no restore is running.
         """
-        context = self._context
-        if context.tables.restore is None:
+        if self._context.tables.restore is None:
             return False
-        if context.clock.monotonic() - context.monitor.started < context.config.heartbeat.grace:
-            # This MDS has just become leader, so reports are still missing.
-            return True
-        holders = context.monitor.holders.get(key, ())
-        return any(context.monitor.servers[each].replicas[key].epoch > 1 for each in holders)
+        monitor = self._context.monitor
+        # Even a replica with the initial members may have missed their change.
+        return not monitor.has_restore_heard_enough or monitor.has_been_used(key)
 
     def _is_remnant(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> bool:
         """Return whether a replica belongs to a lost copyset, and is corrupt or was never completed.
