@@ -32,6 +32,7 @@ from curve_kubectl.migrate.state import (
     find_migration,
     is_being_reclaimed,
     is_reserved_for,
+    phase_of,
     policy_of,
 )
 from curve_kubectl.migrate.steps import (
@@ -45,6 +46,7 @@ from curve_kubectl.migrate.steps import (
 )
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import FailedPrecondition
+from curve_storage.untrusted import shell_word
 
 
 class _Destination(Enum):
@@ -69,13 +71,14 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool, u
         CurveError: The migration cannot begin, or cannot continue without the user.
     """
     found = find_migration(observed.labelled)
+    if step := plan_clean_up(observed, found):
+        return step
     if request.cancel:
         request = _resolve_cancellation(request, observed, found)
     if found is None:
-        return plan_clean_up(observed, None) or plan_start(request, observed, is_new_command=is_new_command)
+        return plan_start(request, observed, is_new_command=is_new_command)
     source, migration = found
-    if step := plan_clean_up(observed, found):
-        return step
+    _check_no_other_claim(request, source, migration)
     if step := _plan_for_replacement(request, observed, source, migration):
         return step
     state = _assess_destination(request, observed, source, migration)
@@ -117,6 +120,20 @@ def _resolve_cancellation(request: Request, observed: Observed, found: RecordedM
     if is_decided and migration.destination != source.name:
         return dataclasses.replace(request, to_class=migration.to_class, back_to=migration.back_to)
     return dataclasses.replace(request, back_to=source.name)
+
+
+def _check_no_other_claim(request: Request, source: PersistentVolume, migration: Migration) -> None:
+    """Raise FailedPrecondition while another PVC is bound to the source. Every end of a migration would unbind it."""
+    holder = claim_ref_of(source)
+    own = ((request.namespace, request.name), (request.curve_namespace, migration.source_claim))
+    if holder.name and (holder.namespace, holder.name) not in own and phase_of(source) == "Bound":
+        raise FailedPrecondition(
+            f"cannot continue or cancel the migration, because the PVC {holder.namespace}/{holder.name} has been "
+            f"bound to pv/{source.name}",
+            todo="Make sure that the volume's reclaim policy is Retain, delete that PVC, and repeat the command. To "
+            "leave the volume with that PVC instead, cancel the migration after you have run: "
+            f"kubectl annotate pv {shell_word(source.name)} {MIGRATION_KEY}-",
+        )
 
 
 def _plan_for_replacement(

@@ -92,6 +92,12 @@ def _plan_in_service(
             todo="The PVC keeps its data, and the volume's reclaim policy Retain preserves it. Copy the files into a "
             f"new PVC yourself. {explain_cancelling(request, source)}",
         )
+    # The switch deletes only the original PVC, so it would be refused once the application has been stopped.
+    if observed.claim and observed.claim.spec.volume_name == source.name and not find_original(observed, migration):
+        raise FailedPrecondition(
+            f"cannot continue the migration, because the PVC has been created again for pv/{source.name}",
+            todo=f"Cancel the migration, and start it again. {explain_cancelling(request, source)}",
+        )
     users = checks.find_users(request, observed)
     if not users and not until_ready:
         pod = observed.temporary_pods.get(migration.pod)

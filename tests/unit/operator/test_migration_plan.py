@@ -42,7 +42,7 @@ from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState, Status
-from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse
+from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, NotFound
 from tests.support.kube_objects import decoded
 
 Object = dict[str, Any]
@@ -995,6 +995,66 @@ def test_claim_that_has_been_replaced_during_an_unfinished_migration_can_keep_it
     observed = cluster.observe()
     assert name_of(cluster.volume_of(cluster.claim)) == volume and not observed.temporary
     assert {each.status.phase for each in observed.labelled} == {"Released"} and cluster.stored["old"] == old_data
+    assert Command(cluster, MOVE).run()
+    assert cluster.stored[name_of(cluster.volume_of(cluster.claim))] == cluster.acknowledged
+
+
+def bind_source_by_hand(cluster: Kubernetes, name: str) -> None:
+    """Bind the retained source to a new PVC, as an administrator does to get at its data."""
+    cluster.create(manifest(volumeName="old") | {"metadata": {"namespace": "shop", "name": name}})
+    cluster.update("old", spec={"claimRef": {"namespace": "shop", "name": name, "uid": None}})
+    cluster.settle()
+
+
+@pytest.mark.parametrize("keeps_other_claim", [False, True])
+@pytest.mark.parametrize("ending", ["keep the replacement", "cancel", "finish"])
+def test_migration_does_not_take_its_source_from_another_claim(ending: str, keeps_other_claim: bool) -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    cluster.delete("app")
+    request = replace(MOVE, to_class="", cancel=True)
+    if ending == "keep the replacement":
+        request = replace(BACK, back_to=reinstall(cluster))
+    elif ending == "cancel":
+        cluster.delete("data")
+        cluster.settle()
+    else:
+        Command(cluster, MOVE).run(
+            until=lambda: cluster.objects.get("data") and cluster.claim["spec"]["volumeName"] != "old"
+        )
+    bind_source_by_hand(cluster, "rescue")
+    with suppress(FailedPrecondition):
+        Command(cluster, request).run()
+    assert phase_of(cluster.objects["rescue"]) == "Bound"
+    with pytest.raises(FailedPrecondition, match=f"shop/rescue.*kubectl annotate pv old {MIGRATION_KEY}-"):
+        Command(cluster, request).run()
+    if keeps_other_claim:
+        cluster.update("old", metadata={"annotations": {MIGRATION_KEY: None}})
+    else:
+        cluster.delete("rescue")
+    cluster.settle()
+    # The PVC may no longer exist, and the user may have to choose between two volumes.
+    with suppress(NotFound, FailedPrecondition):
+        assert Command(cluster, request).run()
+    cluster.settle()
+    observed = cluster.observe()
+    assert not observed.temporary and not find_migration(observed.labelled) and "old" in cluster.stored
+    assert bool(cluster.volume_of(cluster.objects.get("rescue"))) == keeps_other_claim
+
+
+def test_application_is_not_stopped_if_its_claim_has_been_created_again_on_the_source() -> None:
+    cluster = in_service()
+    Command(cluster, MOVE).run(15)
+    cluster.delete("app")
+    cluster.delete("data")
+    cluster.settle()
+    bind_source_by_hand(cluster, "data")
+    cluster.start_application()
+    cluster.settle()
+    with pytest.raises(FailedPrecondition, match=r"created again.*--back-to old"):
+        choose_step(MOVE, cluster.observe(), is_new_command=True, until_ready=True)
+    assert Command(cluster, BACK).run()
+    cluster.delete("app")
     assert Command(cluster, MOVE).run()
     assert cluster.stored[name_of(cluster.volume_of(cluster.claim))] == cluster.acknowledged
 
