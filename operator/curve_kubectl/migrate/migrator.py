@@ -182,8 +182,8 @@ class Migrator:
             text = f"{step.message} {step.warning}".strip()
             self._report(text)
             # A message that returns is no progress, because a controller may undo a step again and again.
-            if step.message not in seen:
-                seen.add(step.message)
+            if (milestone := step.milestone or step.message) not in seen:
+                seen.add(milestone)
                 progressed = time.monotonic()
             elif time.monotonic() - progressed > timeout:
                 raise DeadlineExceeded(

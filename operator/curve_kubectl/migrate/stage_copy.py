@@ -107,7 +107,9 @@ def _plan_in_service(
         if is_watching and (step := release.await_release(request, observed, source, migration)):
             return step
         return take_source(request, source, replace(migration, has_watched_stop=bool(is_watching)))
-    waiting = Step("wait", f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}")
+    message = f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}"
+    # The pods of a CronJob get new names for ever.
+    waiting = Step("wait", message, milestone=f"{len(users)} pods")
     # It is too late to begin a first pass. One that is running must outlast these pods, to see their last changes.
     if not until_ready and all(each.is_deleting for each in observed.pods if each.name in users):
         return waiting

@@ -49,6 +49,7 @@ class Step:
         patch: A JSON merge patch.
         planned: The objects that later steps will create. The API server must accept them in a dry run first.
         warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
+        milestone: What must be new for the step to count as progress, or "" if that is the message.
     """
 
     action: Literal["create", "hand over", "patch", "delete", "ask nodes", "wait", "ready", "done"]
@@ -57,6 +58,7 @@ class Step:
     patch: Manifest = field(default_factory=dict)
     planned: Sequence[Manifest] = ()
     warning: str = ""
+    milestone: str = ""
 
 
 def _identify(item: KubeObject) -> Manifest:

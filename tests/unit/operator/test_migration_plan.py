@@ -42,7 +42,7 @@ from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState, Status
-from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, NotFound
+from curve_storage.errors import AlreadyExists, CurveError, DeadlineExceeded, FailedPrecondition, InUse, NotFound
 from tests.support.kube_objects import decoded
 
 Object = dict[str, Any]
@@ -1057,6 +1057,24 @@ def test_application_is_not_stopped_if_its_claim_has_been_created_again_on_the_s
     cluster.delete("app")
     assert Command(cluster, MOVE).run()
     assert cluster.stored[name_of(cluster.volume_of(cluster.claim))] == cluster.acknowledged
+
+
+def test_new_pods_of_a_cron_job_are_no_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    def observe() -> Observed:
+        clock.monotonic.return_value += 300
+        assert clock.monotonic() < 86400, "the command still waits after a day"
+        pod = deepcopy(cluster.objects["app"])
+        merge(pod, {"metadata": {"name": f"report-{clock.monotonic()}"}, "status": {"phase": "Succeeded"}})
+        return replace(cluster.observe(), pods=[from_manifest(Pod, pod)])
+
+    cluster = in_service()
+    Command(cluster, replace(MOVE, offline=True)).run(1)
+    clock = Mock(monotonic=Mock(return_value=0))
+    monkeypatch.setattr("curve_kubectl.migrate.migrator.time", clock)
+    migrator = Migrator(Mock(), MOVE, {}, Mock(is_set=lambda: False))
+    monkeypatch.setattr(migrator, "observe", observe)
+    with pytest.raises(DeadlineExceeded, match=r"no progress for 900 seconds.*report-"):
+        migrator.run(900)
 
 
 def test_source_that_is_being_deleted_stays_with_its_claim() -> None:
