@@ -25,6 +25,8 @@ _ROUTINE_REASONS = (
 """The steps of an operation, whose result has an event of its own."""
 _CONFIGURATION_MOUNT = re.compile(r'\b(secret|configmap) ("[^"]+" not found|cache)|" not registered')
 """The kubelet's messages about a Secret or ConfigMap that a pod cannot mount yet."""
+_MIGRATION_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
+"""The temporary PVC of `kubectl curve migrate`. It is misbound for a moment when its volume is given back."""
 _PASSING_FINDINGS = ("pod_not_ready", "metrics_unreachable", "node_silent", "collecting_reports")
 """These come and go with a restart, or give way to a more precise finding. They are shown, but leave no entries."""
 
@@ -45,6 +47,8 @@ class Entry:
 
 def concerns_storage(event: Event) -> bool:
     """Return whether an event belongs on the activity page. Those about the routine life of pods do not."""
+    if event.reason == "ClaimMisbound" and _MIGRATION_CLAIM.fullmatch(event.name):
+        return False
     if event.kind.startswith(_STORAGE_KINDS):
         return event.warning or event.reason not in _ROUTINE_REASONS
     if event.reason in _STORAGE_WARNINGS:

@@ -159,3 +159,11 @@ def test_total_load_is_unknown_if_no_volume_in_use_was_measured() -> None:
     assert find_total_load(state, rates) is rates.total
     state.volumes[0].nodes = ["n3"]
     assert find_total_load(state, rates) is None
+
+
+@pytest.mark.parametrize(("name", "is_shown"), [("data", True), ("migrate-7703a0d29b4f-source", False)])
+def test_activity_omits_the_warning_that_every_migration_causes(name: str, is_shown: bool) -> None:
+    event = kube.Event(
+        kind="PersistentVolumeClaim", namespace="a", name=name, reason="ClaimMisbound", message="", warning=True, time=0
+    )
+    assert concerns_storage(event) == is_shown
