@@ -67,6 +67,9 @@ prepare_amd64() {
     depmod -b "$system" "$release"
     cp -a packages/{etc,usr} disk/upper
     cp -a -t disk/cache "${cached[@]/#/$cache/}"
+    image=$system/boot/vmlinuz-$release
+    # Before Linux 6.14, ext4 needs this module without declaring that.
+    modules+=(crc32c_generic)
     console=ttyS0 status_port=ttyS1
     machine=(-cpu Westmere -m 6G -serial stdio -serial file:status)
 }
@@ -75,6 +78,7 @@ prepare_arm64() {
     root=$(cd "$repository" && .venv/bin/python -m e2e.vm.arm64_system "$work/disk/upper")
     system=$root
     release=$(cd "$root/usr/lib/modules" && if [[ $pages == 16k ]]; then echo *-arm64-16k; else echo *-arm64; fi)
+    image=$root/usr/lib/modules/$release/vmlinuz
     console=ttyAMA0 status_port=ttyS0
     # The Cortex-A76 supports both page sizes, and lacks pointer authentication, which is very slow to emulate.
     machine=(-machine virt -cpu cortex-a76 -m 5G -serial stdio -chardev file,id=status,path=status -device pci-serial,chardev=status)
@@ -85,13 +89,14 @@ mkfs.ext4 -q -O ^has_journal disk.img
 mkdir disk
 mount -o loop disk.img disk
 mkdir -p disk/{cache,data,work,upper/etc/systemd/system}
+modules=(virtio_pci virtio_blk virtio_rng 9pnet_virtio 9p ext4 overlay)
 if [[ $pages ]]; then prepare_arm64; else prepare_amd64; fi
 
 echo "Preparing the initial RAM disk"
 mkdir -p initrd/{bin,modules}
 cp "$system/usr/bin/busybox" initrd/bin
 cp "$here/init.sh" initrd/init
-for module in virtio_pci virtio_blk virtio_rng 9pnet_virtio 9p crc32c_generic ext4 overlay; do
+for module in "${modules[@]}"; do
     modprobe -d "$system" -S "$release" --show-depends "$module"
 done | awk '$1 == "insmod" && !seen[$2]++ {print $2}' | while read -r file; do
     cp "$file" initrd/modules
@@ -122,7 +127,7 @@ umount disk
 
 # Emulation is slow. With -icount the guest's clock counts instructions, so timeouts do not expire because of that.
 "$emulator" "${machine[@]}" -accel tcg -icount shift=0 -smp 1 -nodefaults -display none -no-reboot \
-    -kernel "$system/boot/vmlinuz-$release" -initrd initrd.cpio \
+    -kernel "$image" -initrd initrd.cpio \
     -append "console=$console quiet panic=-1 mitigations=off curve_init=$init" \
     -drive file=disk.img,format=raw,if=virtio,cache=unsafe -device virtio-rng-pci \
     -virtfs local,path="$root",mount_tag=host,security_model=none,readonly=on,multidevs=remap
