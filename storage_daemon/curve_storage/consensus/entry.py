@@ -75,6 +75,28 @@ class TermRun(NamedTuple):
     term: int
 
 
+def add_membership(configs: list[LoggedMembership], index: int, membership: Membership) -> None:
+    """Add the membership of the entry `index` to those of a replica's log, unless it predates the replica.
+
+    A joining replica starts with the group's current membership, and then receives older entries. These may name it as
+    a voter, if it was a member before. It must not vote by them, because it has forgotten what it acknowledged then.
+    """
+    if not _predates(membership, configs):
+        configs.append(LoggedMembership(index, membership))
+
+
+def memberships_after_snapshot(
+    configs: list[LoggedMembership], index: int, membership: Membership
+) -> list[LoggedMembership]:
+    """Return the memberships of a log that a snapshot replaces. An old one is ignored as in `add_membership`."""
+    return [LoggedMembership(index, configs[0].membership if _predates(membership, configs) else membership)]
+
+
+def _predates(membership: Membership, configs: list[LoggedMembership]) -> bool:
+    # Only the first of `configs` is certain to be committed.
+    return bool(configs) and membership.epoch < configs[0].membership.epoch
+
+
 def pack_membership(membership: Membership) -> bytes:
     """Encode a membership as the format version (u8), the fields of `_MEMBERSHIP`, and all member IDs (u64)."""
     member_ids = (*membership.voters, *membership.outgoing, *membership.learners)

@@ -333,7 +333,7 @@ class Simulation:
                 node.seen = CheckedState()
                 node.flush()
 
-        node.membership = Membership(voters=tuple(number for number in self.members if number != node.number))
+        node.membership = Membership(voters=raft.membership.voters, epoch=raft.membership.epoch)
         self.truth.forget(node.number)
         engine.remove_group(GROUP, removed)
         node.machine.durable = (0, 0)

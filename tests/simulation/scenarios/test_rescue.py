@@ -926,6 +926,45 @@ def test_restore_gives_a_stale_member_no_quorum_with_an_empty_replica(returns: b
 
 
 @slow
+def test_former_member_that_is_added_again_gives_a_stale_member_no_quorum() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, (stale, former, member), [new] = await recreate_pool(site)
+        await site.create("/v", "abcd")
+        device = await site.open("/v")
+        await asyncio.sleep(1)
+        site.stop(former)
+        while not any(each.membership.learners for each in site.statuses(member)):
+            await asyncio.sleep(0.0005)
+        # One member misses the move, and the new one is slow enough that data is written meanwhile.
+        site.stop(stale, new)
+        site.start(former)
+        for _ in range(4):
+            await device.write(64 * KiB, b"x" * 16 * KiB)
+        await device.close()
+        site.start(new)
+        await site.until("the replica has moved", partial(is_unused, site, former))
+        await site.write("/v", "wxyz")
+        # A restarted leader reads the log from its disk, and sends it in several messages.
+        site.crash(member.process)
+        site.crash(new.process)
+        # The former member replaces the stale one. The others fail when it has received a part of the log.
+        for is_joining in (False, True):
+            while any(each.last_index > 10 for each in site.statuses(former)) != is_joining:
+                await asyncio.sleep(0.0005)
+        site.cut([former, stale], [member, new])
+        await asyncio.sleep(0.1)
+        site.stop(member, new)
+        site.cut([], [])
+        site.start(stale)
+        await asyncio.sleep(10)
+        site.start(member, new)
+        await asyncio.sleep(10)
+        await site.expect({"/v": "wxyz"})
+
+    run(scenario, disks=4, replicas=3)
+
+
+@slow
 def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
     async def scenario(site: Rescuer) -> None:
         survivor, second, third = site.disks

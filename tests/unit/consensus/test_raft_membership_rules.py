@@ -11,7 +11,7 @@ from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import APPEND, PREVOTE, VOTE, Message, RestoredState
 from curve_storage.consensus.raft.progress import REPLICATE, Progress
 from curve_storage.errors import FailedPrecondition
-from tests.unit.consensus.raft_harness import CONFIG, Lab, Storage, commands, entry
+from tests.unit.consensus.raft_harness import CONFIG, Lab, Member, Storage, commands, entry
 
 # --- Membership changes ---
 
@@ -108,6 +108,30 @@ def test_new_member_does_not_vote_before_it_learns_of_its_membership() -> None:
     spare = lab.raft(4)
     spare.step(Message(VOTE, 1, 3, 4, 7, 100, 6), lab.now + 10)
     assert [message.reject for message in lab.members[4].work()] == [True]
+
+
+def test_former_member_that_joins_again_does_not_vote_in_its_former_membership() -> None:
+    lab = Lab(1, 2, 3, spares=(4,), config=RaftConfig(hibernate_after=0.0, max_append_entries=1))
+    leader = lab.elect(1)
+    lab.cut = {2}
+    leader.change_members((1, 2, 4), lab.now)
+    lab.advance(1)
+    leader.propose([(b"acknowledged", b"")], lab.now)
+    lab.advance(0.2)
+    assert commands(lab, 1) == [b"acknowledged"]
+    # Member 3 gets a new replica, which receives the log only as far as the start of its removal.
+    lab.members[3] = Member(lab, 3, leader.membership)
+    leader.change_members((1, 3, 4), lab.now)
+    while lab.raft(3).log.last < 2:
+        for message in [each for member in lab.members.values() for each in member.work()]:
+            if 2 not in (message.src, message.dst) and lab.raft(3).log.last < 2:
+                lab.raft(message.dst).step(message, lab.now)
+    lab.cut = {1, 4}
+    lab.advance(10)
+    assert not {2, 3}.intersection(lab.leaders()), "the leader lacks a committed entry"
+    lab.cut = set()
+    lab.advance(5)
+    assert commands(lab, 2) == [b"acknowledged"]
 
 
 def test_truncating_a_membership_entry_reverts_the_membership() -> None:

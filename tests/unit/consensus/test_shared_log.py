@@ -38,6 +38,18 @@ def test_wal_contents_survive_a_restart(tmp_path: Path) -> None:
         log.create_group(5, MEMBERS)
 
 
+def test_joining_replica_ignores_older_memberships_also_after_a_restart(tmp_path: Path) -> None:
+    current = Membership(voters=(1, 2, 4), epoch=2)
+    log = opened(tmp_path)
+    log.save(log.create_group(5, current), None, [LogEntry(1, 1, CONFIG, pack_membership(MEMBERS))], None)
+    log.restore(log.create_group(6, current), 50, 1, MEMBERS, None)
+    commit(log)
+    for _ in range(2):
+        assert [log.groups[group].configs for group in (5, 6)] == [[(0, current)], [(50, current)]]
+        log.close()
+        log = opened(tmp_path)
+
+
 def test_record_sequence_number_of_a_group_can_wrap_around(tmp_path: Path) -> None:
     log = opened(tmp_path)
     state = log.create_group(5, MEMBERS)

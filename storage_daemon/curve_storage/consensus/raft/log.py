@@ -14,7 +14,7 @@ Terms are kept as *runs* of consecutive entries with the same term. For example,
 `_terms = [2, 3]` mean that the entries 5 to 8 have term 2, and all later ones term 3.
 
 A membership takes effect as soon as its entry is appended, and is reverted if the entry is truncated (dissertation
-§4.1).
+§4.1). A joining replica ignores those from before its creation (see `add_membership`).
 """
 
 from bisect import bisect_right
@@ -22,7 +22,14 @@ from collections import deque
 from typing import Final
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.entry import CONFIG, LogEntry, LoggedMembership, unpack_membership
+from curve_storage.consensus.entry import (
+    CONFIG,
+    LogEntry,
+    LoggedMembership,
+    add_membership,
+    memberships_after_snapshot,
+    unpack_membership,
+)
 from curve_storage.consensus.raft.messages import RestoredState, Storage
 from curve_storage.errors import Internal
 
@@ -113,8 +120,8 @@ class RaftLog:
             self._terms.append(term)
             self._last_term = term
         if entry.kind == CONFIG:
-            self.membership = unpack_membership(entry.header)
-            self.configs.append(LoggedMembership(entry.index, self.membership))
+            add_membership(self.configs, entry.index, unpack_membership(entry.header))
+            self.membership = self.configs[-1].membership
 
     def extend(self, entries: list[LogEntry]) -> None:
         """Append consecutive entries to the Raft log. None of them may be a membership change."""
@@ -233,8 +240,8 @@ class RaftLog:
         self.commit = self.applied = self.applying = self.persisted = index
         self.unstable = index + 1
         self._batches.clear()
-        self.membership = membership
-        self.configs = [LoggedMembership(index, membership)]
+        self.configs = memberships_after_snapshot(self.configs, index, membership)
+        self.membership = self.configs[-1].membership
 
     # --- memberships -----------------------------------------------------------------------------------------------
 

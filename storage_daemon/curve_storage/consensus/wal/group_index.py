@@ -28,6 +28,8 @@ from curve_storage.consensus.entry import (
     LogEntry,
     LoggedMembership,
     TermRun,
+    add_membership,
+    memberships_after_snapshot,
     pack_membership,
     unpack_membership,
 )
@@ -134,7 +136,7 @@ class GroupLog:
     def append(self, entry: LogEntry, segment: int, offset: int, length: int) -> None:
         self.append_position(entry.index, entry.term, segment, offset, length)
         if entry.kind == CONFIG:
-            self.configs.append(LoggedMembership(entry.index, unpack_membership(entry.header)))
+            add_membership(self.configs, entry.index, unpack_membership(entry.header))
 
     def append_position(self, index: int, term: int, segment: int, offset: int, length: int) -> None:
         if index != self.last_index + 1:
@@ -169,7 +171,7 @@ class GroupLog:
     def restore(self, index: int, term: int, membership: Membership) -> None:
         """Replace the log with an installed Raft snapshot, which ends at the entry with this index and term."""
         self.reset(index, term)
-        self.configs = [LoggedMembership(index, membership)]
+        self.configs = memberships_after_snapshot(self.configs, index, membership)
         self.pending = None
 
     def reset(self, index: int, term: int) -> None:
@@ -367,7 +369,7 @@ class GroupLog:
             base_index=index,
             base_term=term,
             last_index=index,
-            configs=[LoggedMembership(index, membership)],
+            configs=memberships_after_snapshot(self.configs, index, membership),
             applied=index,
         )
 

@@ -17,7 +17,7 @@ that C is complete. It counts as corrupt too, because a lost vote or entry must 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from curve_storage.consensus.entry import CONFIG, HardState, LoggedMembership, unpack_membership
+from curve_storage.consensus.entry import CONFIG, HardState, add_membership, unpack_membership
 from curve_storage.consensus.payloads import EXTERNAL
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_index import EntryCopy, GroupLog, PendingSnapshot, SegmentFile
@@ -312,7 +312,7 @@ class Replay:
         if record_type == ENTRY:
             log.append_position(record.position, record.term, segment.sequence, offset, record.length)
             if record.kind == CONFIG:
-                log.configs.append(LoggedMembership(record.position, unpack_membership(header)))
+                add_membership(log.configs, record.position, unpack_membership(header))
             segment.last_index_of[log.group] = record.position
         elif record_type == HARD:
             # In this record type, `position` is the vote instead of a log index.
