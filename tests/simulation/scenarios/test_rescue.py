@@ -22,7 +22,7 @@ from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.consensus.api import GroupStatus, Role
-from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound, PoolFull, Unavailable
+from curve_storage.errors import Corruption, DataLost, FailedPrecondition, Fenced, NotFound, PoolFull, Unavailable
 from curve_storage.fs.admin import eviction, fsck, lifecycle, partitions, quotas, snapshot_list, stores
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
@@ -923,6 +923,90 @@ def test_restore_gives_a_stale_member_no_quorum_with_an_empty_replica(returns: b
         assert await site.read("/v") == "wxyz" or "/v" in site.reasons().get("data_rescued", ""), "writes are missing"
 
     run(scenario, disks=4, replicas=3)
+
+
+@slow
+def test_restore_creates_no_empty_replicas_after_the_only_member_that_had_reported_is_lost() -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup, (survivor, *former), (first, second) = await recreate_pool(site)
+        await site.create("/v", "abcd")
+        await move_copysets_away(site, former)
+        site.start(*former)
+        await site.until("their replicas are removed", lambda: all(m.serving and not site.statuses(m) for m in former))
+        await site.lose(survivor, second)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.lose(first)
+        await site.rescue(first)
+        await asyncio.sleep(10)
+        site.start(survivor)
+        await asyncio.sleep(5)
+        await site.rescue(second)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=5, replicas=3)
+
+
+async def recreate_pool_partly(site: Rescuer, created: int) -> tuple[list[StorageMachine], list[StorageMachine]]:
+    """Create a pool with one copyset, and stop all disks but its last `created` members. Return members and others."""
+    await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
+    pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=1)
+    creation = asyncio.create_task(site.call(site.mds.topology.CreatePool, pool))
+    while not site.tables.unestablished:
+        await asyncio.sleep(0.0005)
+    others = [each for each in site.disks if is_unused(site, each)]
+    members = [each for each in site.disks if each not in others]
+    site.stop(*members[: 3 - created], *others)
+    await creation
+    return members, others
+
+
+@slow
+@pytest.mark.parametrize(
+    ("created", "lost_members", "lost_others"), [(0, 0, 0), (0, 0, 3), (1, 0, 3), (0, 2, 0), (1, 1, 0), (2, 1, 0)]
+)
+def test_restore_ends_although_a_copyset_is_partly_created(created: int, lost_members: int, lost_others: int) -> None:
+    async def scenario(site: Rescuer) -> None:
+        members, others = await recreate_pool_partly(site, created)
+        backup = site.back_up_metadata()
+        lost = members[3 - lost_members :] + others[:lost_others]
+        await site.lose(*members[3 - created :])
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        site.start(*(each for each in site.disks if each not in lost))
+        await asyncio.sleep(10)
+        if lost:
+            await site.rescue(*lost)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.until("the cluster is healthy", lambda: not site.reasons())
+        await site.create("/v", "abcd")
+
+    run(scenario, disks=6, replicas=3)
+
+
+@slow
+def test_restore_gives_up_a_copyset_that_was_new_in_the_backup_and_has_moved_to_lost_disks() -> None:
+    async def scenario(site: Rescuer) -> None:
+        former, lost = await recreate_pool_partly(site, created=2)
+        await site.create("/v", "abcd")
+        assert site.tables.unestablished
+        backup = site.back_up_metadata()
+        site.start(*lost)
+        await site.until("the member is replaced", partial(is_unused, site, former[0]))
+        await move_copysets_away(site, former[1:])
+        site.start(*former)
+        await site.until("their replicas are removed", lambda: all(m.serving and not site.statuses(m) for m in former))
+        await site.lose(*lost)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await site.rescue(*lost)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        with pytest.raises(DataLost):
+            await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=6, replicas=3)
 
 
 @slow

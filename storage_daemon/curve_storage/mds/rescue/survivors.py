@@ -95,7 +95,7 @@ class Assessor:
             return report.corrupt
         # The missing replica of a new copyset has yet to be created. A restored record may call one new that has
         # changed its members since.
-        return record.established or (self._tables.restore is not None and self._monitor.has_been_used(key))
+        return record.established or (self._tables.restore is not None and key in self._monitor.used)
 
     def count_missing_entries(self, key: CopysetKey, survivor: int) -> int | None:
         """Return how many entries a survivor lacks at least, or None if the reports do not tell."""

@@ -92,7 +92,7 @@ def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -
 
 def _is_being_created(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> bool:
     """Return whether all members of a copyset have listed their replicas, and none has ever had an entry of its log."""
-    if key in monitor.leaders or monitor.has_been_used(key):
+    if key in monitor.leaders or key in monitor.used:
         return False
     voters = {voter for holder in monitor.holders[key] for voter in monitor.servers[holder].replicas[key].voters}
     return bool(voters) and voters <= find_reported(monitor) - tables.lost

@@ -168,6 +168,8 @@ class RestoreProcedure:
             )
             awaited = sorted({each for members in silent.values() for each in members} - context.tables.lost)
             if not (leaderless or awaited):
+                # A copyset that the backup calls new may have moved entirely to the lost disks of these pools.
+                context.monitor.used.update(key for key in context.tables.unestablished if key[0] in silent)
                 context.monitor.has_restore_heard_enough = True
                 return set(silent)
             if leaderless:

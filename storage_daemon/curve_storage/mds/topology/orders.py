@@ -149,7 +149,7 @@ class OrderPlanner:
             return False
         monitor = self._context.monitor
         # Even a replica with the initial members may have missed their change.
-        return not monitor.has_restore_heard_enough or monitor.has_been_used(key)
+        return not monitor.has_restore_heard_enough or key in monitor.used
 
     def _is_remnant(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> bool:
         """Return whether a replica belongs to a lost copyset, and is corrupt or was never completed.

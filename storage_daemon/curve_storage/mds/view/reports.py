@@ -164,6 +164,8 @@ class ClusterMonitor:
         self.used_before_restore: set[int] = set()
         # Whether a restore has waited for enough chunkservers that a member of each copyset has reported, or is lost.
         self.has_restore_heard_enough = False
+        # The copysets that may have had a log. They stay here if the disk that has shown this is lost or fails.
+        self.used: set[CopysetKey] = set()
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         # The chunkservers that report a replica of each copyset, whether or not they are members.
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
@@ -244,6 +246,8 @@ class ClusterMonitor:
             if chunkserver not in holders:
                 self.holders[key] = (*holders, chunkserver)
         state.replicas[key] = replica
+        if replica.last_index or replica.corrupt or replica.epoch != 1:
+            self.used.add(key)
         if replica.corrupt:
             state.corrupt.add(key)
         elif state.corrupt:
@@ -316,11 +320,6 @@ class ClusterMonitor:
         self.leaderless.add(key)
         former.leads.discard(key)
         self._leaderless_since[key] = former.last_seen
-
-    def has_been_used(self, key: CopysetKey) -> bool:
-        """Return whether a replica of a copyset has a log, or may have had one."""
-        reports = (self.servers[holder].replicas[key] for holder in self.holders.get(key, ()))
-        return any(each.last_index or each.corrupt or each.epoch != 1 for each in reports)
 
     def leader(self, key: CopysetKey, now: float) -> int:
         """Return the copyset's leader, or 0 if it has none that is online."""
