@@ -5,6 +5,7 @@ import errno
 import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from itertools import combinations
 from types import SimpleNamespace
@@ -1007,6 +1008,61 @@ def test_restore_gives_up_a_copyset_that_was_new_in_the_backup_and_has_moved_to_
             await site.expect({"/v": "abcd"})
 
     run(scenario, disks=6, replicas=3)
+
+
+@slow
+def test_older_metadata_that_is_served_creates_no_empty_replicas_of_a_used_copyset() -> None:
+    async def scenario(site: Rescuer) -> None:
+        (absent, former, member), others = await recreate_pool_partly(site, created=2)
+        await site.create("/v", "abcd")
+        assert site.tables.unestablished
+        older = site.world.etcd.backup()
+        site.start(*others)
+        await site.until("the member is replaced", partial(is_unused, site, absent))
+        await move_copysets_away(site, [former])
+        site.start(absent, former)
+        await site.until("its replica is removed", lambda: former.serving and not site.statuses(former))
+        site.stop(member, *others, *site.world.mds)
+        site.world.mds_settings["serve_older_metadata"] = True
+        site.start(*site.world.mds)
+        await site.revert_etcd(older)
+        site.start(member)
+        reading = asyncio.create_task(site.expect({"/v": "abcd"}))
+        await asyncio.sleep(10)
+        site.start(*others)
+        await reading
+
+    run(scenario, disks=5, replicas=3)
+
+
+@slow
+@pytest.mark.parametrize("returns", [True, False])
+def test_restore_gives_a_member_that_has_never_started_no_quorum_with_a_former_one(returns: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        (absent, former, member), [new] = await recreate_pool_partly(site, created=2)
+        site.start(new)
+        await site.create("/v", "abcd")
+        assert site.tables.unestablished
+        backup = site.back_up_metadata()
+        drain = pb.SetChunkServerStateRequest(chunkserver_id=site.ids[former], admin=pb.ADMIN_STATE_PENDING)
+        await site.call(site.mds.topology.SetChunkServerState, drain)
+        await site.until("its replica is removed", lambda: not site.statuses(former))
+        assert not is_unused(site, absent)
+        await site.lose(member, new)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        site.start(absent)
+        await asyncio.sleep(15)
+        if returns:
+            site.start(member, new)
+        else:
+            await site.rescue(member, new)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await asyncio.sleep(5)
+        with nullcontext() if returns else pytest.raises(DataLost):
+            await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=4, replicas=3)
 
 
 @slow

@@ -168,7 +168,7 @@ class RestoreProcedure:
             )
             awaited = sorted({each for members in silent.values() for each in members} - context.tables.lost)
             if not (leaderless or awaited):
-                # A copyset that the backup calls new may have moved entirely to the lost disks of these pools.
+                # A copyset that the backup calls new may have had all its data on the lost disks of these pools.
                 context.monitor.used.update(key for key in context.tables.unestablished if key[0] in silent)
                 context.monitor.has_restore_heard_enough = True
                 return set(silent)

@@ -8,6 +8,9 @@ For example, the copysets of a pool have three replicas in three zones. If only 
 each copyset has a member in another zone, which has reported it. If a chunkserver in zone C is silent too, the restore
 waits for all of them.
 
+A copyset that the backup calls new is created if no replica has a log. A member that has been down since the start has
+none, so the restore then waits for as long as the silent chunkservers could be a majority of the members.
+
 A disk that was declared *lost* never reports. It counts as silent all the same unless the backup has the outcome of its
 loss, so that the restore reports what it may have held.
 
@@ -27,7 +30,7 @@ UNKNOWN_POOL = 0
 def find_awaited(
     tables: Tables, monitor: ClusterMonitor, latest_chunkservers: set[int], latest_pools: set[int]
 ) -> dict[int, set[int]]:
-    """Return the IDs of the silent chunkservers that could hold a whole copyset, by the ID of its pool.
+    """Return the IDs of the silent chunkservers that could hold all the data of a copyset, by the ID of its pool.
 
     `latest_chunkservers` and `latest_pools` are the IDs that were in use when the metadata was lost. Every disk stores
     these lists, so they include what the backup lacks.
@@ -46,10 +49,13 @@ def find_awaited(
     # Nothing is known about these, so they may be in any pool and zone.
     unregistered = {each for each in latest_chunkservers if not _has_registered(tables, each)}
     recently_lost = (latest_chunkservers & tables.lost) - unregistered
+    pools_with_new_copysets = {pool for pool, _ in tables.unestablished - monitor.used}
     for pool in tables.pools.values():
         lost = {each for each in recently_lost if tables.chunkservers[each].place == pool.place}
         silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
-        could_hold_copyset = len(silent) >= pool.replicas and count_zones(tables, silent) >= pool.zones
+        # This many members may have reported without revealing the data.
+        empty = (pool.replicas - 1) // 2 if pool.id in pools_with_new_copysets else 0
+        could_hold_copyset = len(silent) >= pool.replicas - empty and count_zones(tables, silent) >= pool.zones - empty
         if could_hold_copyset:
             awaited[pool.id] = silent
     return awaited

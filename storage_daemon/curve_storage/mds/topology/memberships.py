@@ -10,7 +10,8 @@ committed. Replacing member 3 with member 4 gives these reports, if the record h
     1, 2, 4, not yet committed   8      RUNNING  no
     1, 2, 4, committed           8      DONE     yes
 
-A new copyset is *established* once all its initial members have reported their replicas.
+A new copyset is *established* once all its initial members have reported their replicas. With `serve_older_metadata`,
+one replica with a log suffices, because a member without a replica may have been removed since.
 """
 
 import msgspec
@@ -43,9 +44,16 @@ def _updated_record(context: MdsContext, chunkserver: int, key: CopysetKey) -> C
         members = tuple(sorted(report.voters))
         rescue = record.rescue or find_forgotten_rescue(report, record.epoch)
         changed = msgspec.structs.replace(record, members=members, epoch=report.epoch, established=True, rescue=rescue)
-    elif not record.established and set(record.members).issubset(context.monitor.holders.get(key, ())):
+    elif not record.established and _is_established(context, record):
         changed = msgspec.structs.replace(record, established=True)
     return None if changed == record else changed
+
+
+def _is_established(context: MdsContext, record: CopysetRecord) -> bool:
+    key = record.pool, record.id
+    if context.config.serve_older_metadata and key in context.monitor.used:
+        return True
+    return set(record.members).issubset(context.monitor.holders.get(key, ()))
 
 
 def find_forgotten_rescue(report: LeaderReport | ReplicaReport, recorded_epoch: int) -> PendingRescue | None:

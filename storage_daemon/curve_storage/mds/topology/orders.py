@@ -14,8 +14,9 @@ from enum import Enum
 from typing import NamedTuple
 
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import CopysetRecord
+from curve_storage.mds.state.records import CopysetRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState, FinishedOperation
 from curve_storage.mds.view.reports import ReplicaReport
@@ -138,18 +139,30 @@ class OrderPlanner:
                 yield Order(OrderKind.CREATE, key, record.epoch, members=record.members)
 
     def _may_exist(self, key: CopysetKey) -> bool:
-        """Return whether a copyset that the restored metadata lists as not yet created may in fact exist already.
+        """Return whether a copyset that outdated metadata lists as not yet created may in fact exist already.
 
         Creating it again would start a second Raft group, of empty replicas, under the same ID.
 
-        The backup may predate the copyset's first start, and the copyset may have different members by now. The result
-        is always False if no restore is running.
+        The metadata may predate the copyset's first start, and the copyset may have different members by now.
         """
-        if self._context.tables.restore is None:
+        context = self._context
+        tables, monitor = context.tables, context.monitor
+        if tables.restore is None and not context.config.serve_older_metadata:
             return False
-        monitor = self._context.monitor
         # Even a replica with the initial members may have missed their change.
-        return not monitor.has_restore_heard_enough or key in monitor.used
+        if key in monitor.used:
+            return True
+        if tables.restore is not None:
+            return not monitor.has_restore_heard_enough
+        pool_id, _ = key
+        return self._may_hide_majority(tables.pools[pool_id])
+
+    def _may_hide_majority(self, pool: PoolRecord) -> bool:
+        """Return whether the disks of a pool that have yet to list their replicas could be a quorum of a copyset."""
+        tables, servers = self._context.tables, self._context.monitor.servers
+        disks = {each.id for each in tables.chunkservers.values() if each.place == pool.place and each.admin != RETIRED}
+        silent = [each for each in disks - tables.lost if each not in servers or not servers[each].has_full_report]
+        return len(silent) > pool.replicas // 2
 
     def _is_remnant(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> bool:
         """Return whether a replica belongs to a lost copyset, and is corrupt or was never completed.

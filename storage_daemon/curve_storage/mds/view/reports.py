@@ -162,7 +162,7 @@ class ClusterMonitor:
         self.servers: dict[int, ServerState] = {}
         # The chunkservers that were in use before a restore of the metadata in this term. The backup may lack some.
         self.used_before_restore: set[int] = set()
-        # Whether a restore has waited for enough chunkservers that a member of each copyset has reported, or is lost.
+        # Whether a restore has waited for enough chunkservers to know which copysets may have been used.
         self.has_restore_heard_enough = False
         # The copysets that may have had a log. They stay here if the disk that has shown this is lost or fails.
         self.used: set[CopysetKey] = set()
