@@ -88,7 +88,10 @@ def add_membership(configs: list[LoggedMembership], index: int, membership: Memb
 def memberships_after_snapshot(
     configs: list[LoggedMembership], index: int, membership: Membership
 ) -> list[LoggedMembership]:
-    """Return the memberships of a log that a snapshot replaces. An old one is ignored as in `add_membership`."""
+    """Return the memberships that a Raft log has after a snapshot is installed at `index`.
+
+    That is the snapshot's membership, unless the replica was created with a newer one. See `add_membership`.
+    """
     return [LoggedMembership(index, configs[0].membership if _predates(membership, configs) else membership)]
 
 

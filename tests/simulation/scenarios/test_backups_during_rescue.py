@@ -198,7 +198,7 @@ def test_restore_checks_again_after_a_rescue_during_a_restore_of_the_metadata(mo
 
 
 def test_rescue_that_begins_late_in_a_restore_of_the_metadata_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With many volumes, storing their records takes long enough for disks to fail and be declared lost."""
+    """Declare disks lost while a restore stores its volume records, which takes long if there are many volumes."""
 
     async def scenario(site: Rescuer) -> None:
         async def missed() -> None:

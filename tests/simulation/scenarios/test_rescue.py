@@ -830,7 +830,7 @@ def test_restore_ends_although_a_lost_copyset_had_left_all_the_disks_that_the_ba
 
 
 async def move_copysets_away(site: Rescuer, former: list[StorageMachine]) -> None:
-    """Stop these disks one by one, each until its replicas have moved. They stay down."""
+    """Move all replicas off the `former` disks, by stopping one at a time. The disks stay down."""
     for machine in former:
         site.stop(machine)
         await site.until("the replicas have moved", partial(is_unused, site, machine))

@@ -42,7 +42,7 @@ RELEASING_NODES = {"none": "abc", "one": "a", "several": "ab"}
 
 
 class Row(NamedTuple):
-    """Some kinds of volumes, and the decisions for them.
+    """A group of source volumes, and how a migration is expected to treat them.
 
     Attributes:
         first_pass: Whether there is one. A raw device and ReadWriteOncePod never have one.

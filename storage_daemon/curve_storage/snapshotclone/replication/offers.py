@@ -54,7 +54,7 @@ def find_incoming(own: State, peer: State | None) -> Offer | None:
 
 
 def find_acceptable(site: Site, peer: State | None) -> Offer | None:
-    """Return the other site's offer if this site can apply it, and loses no writes by it."""
+    """Return the other site's upload if this standby can apply it without losing its own writes, or else None."""
     offer = peer.offer if peer else None
     return offer if offer and can_apply(site.state, offer) and not find_unsafe_point(site, peer) else None
 
