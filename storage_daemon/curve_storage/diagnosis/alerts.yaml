@@ -184,7 +184,7 @@ CurveVolumesDamaged:
   severity: critical
   summary: A volume with one replica has corrupt blocks.
   meaning: Blocks have failed their checksums, and there is no other replica to repair them from.
-  impact: Reads of these blocks fail until they are overwritten. Backups that include them fail too.
+  impact: Reads of these blocks fail until they are overwritten. Backups that include them end as damaged.
   diagnosis: >-
     `curve status` names the disk and the PVCs. Check the node's kernel log and the disk's SMART data.
 

@@ -88,11 +88,6 @@ class MdsConfig(ConfigModel):
     )
     election_ttl: float = Field(default=3.0, ge=1)
     heartbeat: HeartbeatConfig = HeartbeatConfig()
-    serve_older_metadata: bool = Field(
-        default=False,
-        description="Serve the metadata even if chunkservers have seen a newer version of it. Data that was allocated "
-        "since then is lost; use `curve metadata restore --in-place` instead to keep it",
-    )
     # How long the session of an open volume lasts without a renewal.
     session_ttl: float = Field(default=30.0, gt=0)
     token_ttl: float = Field(default=3600.0, gt=0, le=MAX_LIFETIME_SECONDS)

@@ -124,7 +124,7 @@ class CopysetSurveyor:
         context = self._context
         record = context.tables.copysets[group.key]
         is_available = context.monitor.is_available(record, now, allow_handover=True)
-        # `established` means that all initial members have reported their replicas once.
+        # `established` means that the initial replicas have been created.
         has_started = record.established and not self._is_starting(group.key, now)
         if group.is_local:
             if not is_available or context.is_lost_local(group.key):

@@ -183,7 +183,7 @@ def test_restore_checks_again_after_a_rescue_during_a_restore_of_the_metadata(mo
 
         async def outage() -> None:
             await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
-            await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+            await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
 
         rescuing = asyncio.ensure_future(site.rescue_after(missed, outage))
         await fence.reached.wait()

@@ -464,7 +464,7 @@ def test_rescue_during_a_restore_and_a_second_restore_keep_intact_data(contents:
         case = MissedAllocation(admin)
         await case.prepare(contents)
         await retry_until_ready(lambda: metadata_backup.load(admin.mds, case.backup, force=True))
-        await admin.until("the restore waits", lambda: "inventory" in admin.world.term().restore.status)
+        await admin.until("the restore waits", lambda: "curve rescue" in admin.world.term().restore.status)
         await case.rescue()
         await asyncio.sleep(5)
         await admin.restore_metadata(admin.back_up_metadata())

@@ -84,6 +84,7 @@ async def give_up(admin: Administrator, backup: dict[str, bytes]) -> None:
     await admin.restore_metadata(backup)
     lost = admin.tables.lost_copysets
     await admin.until("the lost copysets have successors", lambda: all(each.successor for each in lost.values()))
+    await admin.until("the successors can take data", lambda: not admin.tables.unestablished)
     await admin.settle()
     for volume in sorted(admin.tables.segments):
         await admin.call(admin.mds.topology.AcceptLoss, mds_pb2.VolumeRef(id=volume))

@@ -55,7 +55,7 @@ def rescue(site: Site, metadata: dict[str, bytes] | None = None) -> None:
     site.sleep(3)
     if metadata:
         site.do(retry_until_ready(lambda: metadata_backup.load(site.admin.mds, metadata, force=True)))
-        site.until(lambda: (term := site.world.term()) and "inventory" in term.restore.status)
+        site.until(lambda: (term := site.world.term()) and "curve rescue" in term.restore.status)
     site.call(site.admin.mds.topology.Rescue, mds_pb2.RescueRequest(disks=[each.process.name for each in others]))
     site.until(lambda: all(each.epoch > EPOCH_JUMP and not each.rescue for each in site.admin.tables.copysets.values()))
 

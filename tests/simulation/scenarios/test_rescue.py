@@ -5,7 +5,6 @@ import errno
 import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
 from itertools import combinations
 from types import SimpleNamespace
@@ -47,6 +46,7 @@ from curve_storage.fs.protocol.requests.snapshots import CommitSnapshot
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
 from curve_storage.fs.protocol.store_table import StorePhase
 from curve_storage.fs.snapshots import capture, catalog, restore
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.view import trash
 from curve_storage.mds.volumes.purging import SEGMENT_LIMIT_INTERVAL
@@ -434,7 +434,7 @@ def test_rescue_lets_a_restore_of_the_metadata_finish() -> None:
         await site.lose(*others)
         waiting = asyncio.ensure_future(device.write(0, b"!" * BLOCK_SIZE))
         await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
-        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
         await site.rescue(*others)
         await site.until_rescued()
         with pytest.raises(Fenced):
@@ -520,7 +520,7 @@ def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_
         await site.lose(*others)
         site.start(survivor)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
         assert [each.name for each in (await site.rescue(*others)).volumes] == ["/v"]
         await site.until_rescued()
         site.replace(*others)
@@ -558,7 +558,7 @@ def test_file_system_is_reported_if_the_restored_metadata_and_the_survivor_both_
         await site.lose(*others)
         site.start(survivor)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
         assert [each.name for each in (await site.rescue(*others)).filesystems] == ([] if is_adopted else [FILESYSTEM])
         await site.until("the rescue ends", lambda: not (site.tables.restore or site.tables.rescuing))
         if is_adopted:
@@ -595,7 +595,7 @@ def test_partition_that_was_missed_can_be_created_again_without_reusing_inode_nu
         site.start(survivor)
         if "backup" in missed_by:
             await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-            await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+            await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
         await asyncio.sleep(3)
         await site.rescue(*others)
         await site.until_rescued()
@@ -686,7 +686,7 @@ def test_restores_and_commands_around_an_accepted_rescue_do_not_report_it_again(
         await site.create("/v", "abcd")
         await site.lose(*others)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
-        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
         await site.rescue(*others)
         await site.until_rescued()
         site.replace(*others)
@@ -840,11 +840,21 @@ def is_unused(site: Rescuer, machine: StorageMachine) -> bool:
     return not site.tables.copysets_of.get(site.ids[machine])
 
 
+async def begin_recreating_pool(site: Rescuer) -> asyncio.Task[pb.PoolReply]:
+    """Replace the pool by one with a single copyset, and return the running call as soon as the pool is stored."""
+    await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
+    pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=1)
+    creation = asyncio.create_task(site.call(site.mds.topology.CreatePool, pool))
+    while not (site.tables.unestablished and site.tables.pool_named("default").complete):
+        await asyncio.sleep(0.0005)
+    return creation
+
+
 async def recreate_pool(site: Rescuer) -> tuple[dict[str, bytes], list[StorageMachine], list[StorageMachine]]:
     """Create a pool with one copyset. Return a backup in which that is new, its members, and the other disks."""
-    await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
-    await site.call(site.mds.topology.CreatePool, pb.CreatePoolRequest(name="default", replicas=3, copysets=1))
+    creation = await begin_recreating_pool(site)
     backup = site.back_up_metadata()
+    await creation
     await site.until("all replicas exist", lambda: not site.tables.unestablished)
     others = [each for each in site.disks if is_unused(site, each)]
     return backup, [each for each in site.disks if each not in others], others
@@ -936,7 +946,7 @@ def test_restore_creates_no_empty_replicas_after_the_only_member_that_had_report
         await site.until("their replicas are removed", lambda: all(m.serving and not site.statuses(m) for m in former))
         await site.lose(survivor, second)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
         await site.lose(first)
         await site.rescue(first)
         await asyncio.sleep(10)
@@ -949,18 +959,43 @@ def test_restore_creates_no_empty_replicas_after_the_only_member_that_had_report
     run(scenario, disks=5, replicas=3)
 
 
-async def recreate_pool_partly(site: Rescuer, created: int) -> tuple[list[StorageMachine], list[StorageMachine]]:
-    """Create a pool with one copyset, and stop all disks but its last `created` members. Return members and others."""
-    await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
-    pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=1)
-    creation = asyncio.create_task(site.call(site.mds.topology.CreatePool, pool))
-    while not site.tables.unestablished:
-        await asyncio.sleep(0.0005)
+async def recreate_pool_partly(
+    site: Rescuer, created: int
+) -> tuple[dict[str, bytes], list[StorageMachine], list[StorageMachine]]:
+    """Do what `recreate_pool` does, but stop all disks except the last `created` members before any has a replica."""
+    creation = await begin_recreating_pool(site)
+    backup = site.back_up_metadata()
     others = [each for each in site.disks if is_unused(site, each)]
     members = [each for each in site.disks if each not in others]
     site.stop(*members[: 3 - created], *others)
     await creation
-    return members, others
+    return backup, members, others
+
+
+def test_member_that_missed_the_creation_of_a_copyset_with_data_creates_no_empty_voter() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, (absent, *members), _ = await recreate_pool_partly(site, created=2)
+        await site.create("/v", "abcd")
+        await site.lose(*members)
+        site.start(absent)
+        await asyncio.sleep(10)
+        assert absent.serving and not site.statuses(absent)
+        site.start(*members)
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=3, replicas=3)
+
+
+def test_member_that_missed_the_creation_of_a_copyset_gets_a_replica_when_it_returns() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, (absent, stopped, _), _ = await recreate_pool_partly(site, created=2)
+        await site.create("/v", "abcd")
+        site.start(absent)
+        await site.until("it has a replica", lambda: site.statuses(absent) and not site.reasons())
+        await site.lose(stopped)
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=3, replicas=3)
 
 
 @slow
@@ -969,8 +1004,7 @@ async def recreate_pool_partly(site: Rescuer, created: int) -> tuple[list[Storag
 )
 def test_restore_ends_although_a_copyset_is_partly_created(created: int, lost_members: int, lost_others: int) -> None:
     async def scenario(site: Rescuer) -> None:
-        members, others = await recreate_pool_partly(site, created)
-        backup = site.back_up_metadata()
+        backup, members, others = await recreate_pool_partly(site, created)
         lost = members[3 - lost_members :] + others[:lost_others]
         await site.lose(*members[3 - created :])
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
@@ -986,13 +1020,24 @@ def test_restore_ends_although_a_copyset_is_partly_created(created: int, lost_me
     run(scenario, disks=6, replicas=3)
 
 
+async def expect_reported_loss(site: Rescuer, *, backup_has_volume: bool) -> None:
+    """Wait for the end of a restore, and check that it has reported the loss of /v, which never reads as zeros."""
+    await site.until("the restore ends", lambda: not site.tables.restore)
+    assert restore_findings.may_miss_data(site.tables)
+    await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+    await asyncio.sleep(5)
+    with pytest.raises(DataLost if backup_has_volume else NotFound):
+        await site.expect({"/v": "abcd"})
+
+
 @slow
-def test_restore_gives_up_a_copyset_that_was_new_in_the_backup_and_has_moved_to_lost_disks() -> None:
+@pytest.mark.parametrize("backup_has_volume", [True, False])
+def test_restore_gives_up_a_partly_created_copyset_that_has_moved_to_lost_disks(backup_has_volume: bool) -> None:
     async def scenario(site: Rescuer) -> None:
-        former, lost = await recreate_pool_partly(site, created=2)
+        backup, former, lost = await recreate_pool_partly(site, created=2)
         await site.create("/v", "abcd")
-        assert site.tables.unestablished
-        backup = site.back_up_metadata()
+        if backup_has_volume:
+            backup = site.back_up_metadata()
         site.start(*lost)
         await site.until("the member is replaced", partial(is_unused, site, former[0]))
         await move_copysets_away(site, former[1:])
@@ -1002,48 +1047,23 @@ def test_restore_gives_up_a_copyset_that_was_new_in_the_backup_and_has_moved_to_
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
         await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
         await site.rescue(*lost)
-        await site.until("the restore ends", lambda: not site.tables.restore)
-        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
-        with pytest.raises(DataLost):
-            await site.expect({"/v": "abcd"})
+        await expect_reported_loss(site, backup_has_volume=backup_has_volume)
 
     run(scenario, disks=6, replicas=3)
 
 
 @slow
-def test_older_metadata_that_is_served_creates_no_empty_replicas_of_a_used_copyset() -> None:
-    async def scenario(site: Rescuer) -> None:
-        (absent, former, member), others = await recreate_pool_partly(site, created=2)
-        await site.create("/v", "abcd")
-        assert site.tables.unestablished
-        older = site.world.etcd.backup()
-        site.start(*others)
-        await site.until("the member is replaced", partial(is_unused, site, absent))
-        await move_copysets_away(site, [former])
-        site.start(absent, former)
-        await site.until("its replica is removed", lambda: former.serving and not site.statuses(former))
-        site.stop(member, *others, *site.world.mds)
-        site.world.mds_settings["serve_older_metadata"] = True
-        site.start(*site.world.mds)
-        await site.revert_etcd(older)
-        site.start(member)
-        reading = asyncio.create_task(site.expect({"/v": "abcd"}))
-        await asyncio.sleep(10)
-        site.start(*others)
-        await reading
-
-    run(scenario, disks=5, replicas=3)
-
-
-@slow
+@pytest.mark.parametrize("backup_has_volume", [True, False])
 @pytest.mark.parametrize("returns", [True, False])
-def test_restore_gives_a_member_that_has_never_started_no_quorum_with_a_former_one(returns: bool) -> None:
+def test_restore_gives_a_member_that_has_never_started_no_quorum_with_a_former_one(
+    returns: bool, backup_has_volume: bool
+) -> None:
     async def scenario(site: Rescuer) -> None:
-        (absent, former, member), [new] = await recreate_pool_partly(site, created=2)
+        backup, (absent, former, member), [new] = await recreate_pool_partly(site, created=2)
         site.start(new)
         await site.create("/v", "abcd")
-        assert site.tables.unestablished
-        backup = site.back_up_metadata()
+        if backup_has_volume:
+            backup = site.back_up_metadata()
         drain = pb.SetChunkServerStateRequest(chunkserver_id=site.ids[former], admin=pb.ADMIN_STATE_PENDING)
         await site.call(site.mds.topology.SetChunkServerState, drain)
         await site.until("its replica is removed", lambda: not site.statuses(former))
@@ -1052,15 +1072,38 @@ def test_restore_gives_a_member_that_has_never_started_no_quorum_with_a_former_o
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
         site.start(absent)
         await asyncio.sleep(15)
-        if returns:
-            site.start(member, new)
-        else:
+        if not returns:
             await site.rescue(member, new)
+            await expect_reported_loss(site, backup_has_volume=backup_has_volume)
+            return
+        site.start(member, new)
         await site.until("the restore ends", lambda: not site.tables.restore)
         await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         await asyncio.sleep(5)
-        with nullcontext() if returns else pytest.raises(DataLost):
-            await site.expect({"/v": "abcd"})
+        await site.expect({"/v": "abcd"})
+
+    run(scenario, disks=4, replicas=3)
+
+
+@slow
+@pytest.mark.parametrize("returns", [True, False])
+def test_restore_waits_for_the_holders_of_an_unknown_copyset_whose_third_member_has_no_replica(returns: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup, (absent, *holders), others = await recreate_pool_partly(site, created=2)
+        backup = {key: value for key, value in backup.items() if "copyset/" not in key}
+        await site.create("/v", "abcd")
+        await site.lose(*holders)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        site.start(absent, *others)
+        await asyncio.sleep(15)
+        assert site.tables.restore
+        if not returns:
+            await site.rescue(*holders)
+            await expect_reported_loss(site, backup_has_volume=False)
+            return
+        site.start(*holders)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.expect({"/v": "abcd"})
 
     run(scenario, disks=4, replicas=3)
 
@@ -1211,6 +1254,8 @@ def test_restore_of_metadata_from_before_a_rescue_does_not_accept_it_for_a_file_
         await site.rescue_after(partial(create_file, await site.mount(1), "missed"))
         await site.restore_metadata(backup)
         assert FILESYSTEM in site.reasons().get("data_rescued", "")
+        # The restored metadata lacks the rescue, so the MDS repeats its last steps.
+        await site.until_rescued()
         await site.call(site.mds.topology.AcceptRescue, pb.Empty())
         await site.restore_metadata(site.back_up_metadata())
         assert "data_rescued" not in site.reasons()
@@ -1303,7 +1348,7 @@ def test_volume_that_is_back_in_the_trash_after_a_rescue_is_reported_and_kept() 
         await site.lose(*others)
         site.start(survivor)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.until("the restore waits", lambda: "curve rescue" in site.world.term().restore.status)
         await site.rescue(*others)
         await site.until_rescued()
         site.replace(*others)

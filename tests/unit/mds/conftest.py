@@ -201,7 +201,7 @@ class MiniCluster:
                 if disk.id in holders and key in self.groups:
                     epoch, members, leader = self.groups[key]
                     disk.replicas[key] = ReplicaReport(
-                        leader=leader == disk.id, term=epoch, epoch=epoch, voters=members
+                        leader=leader == disk.id, term=epoch, epoch=epoch, voters=members, last_index=1
                     )
 
     def lose(self, disk: Disk) -> None:

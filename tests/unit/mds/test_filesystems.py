@@ -5,7 +5,15 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound, PermissionDenied
+from curve_storage.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.mds.filesystems.refusals import REPORT_TTL
 from curve_storage.mds.restore.filesystems import reconcile
@@ -19,7 +27,15 @@ MOUNT = pb.Mount(id=77, node="node1", path="/mnt")
 async def with_metaservers(cluster: Any) -> Any:
     await cluster.add_disks(3, kind=META)
     await cluster.term.pool_creation.create_pool("fs_meta", copysets=2, kind=META)
+    await cluster.beats(2)
     return cluster.term.filesystems
+
+
+async def test_partition_is_placed_only_in_an_established_copyset(cluster: Any) -> None:
+    await cluster.add_disks(3, kind=META)
+    await cluster.term.pool_creation.create_pool("fs_meta", copysets=2, kind=META)
+    with pytest.raises(Unavailable, match="still being created"):
+        await cluster.term.filesystems.create("a", "/store", {}, "")
 
 
 async def test_filesystem_create_reports_missing_prerequisites(cluster: Any) -> None:

@@ -15,6 +15,7 @@ from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerReport
+from curve_storage.units import GiB
 
 Cluster = Any
 
@@ -132,6 +133,24 @@ async def test_create_order_is_repeated_until_replica_is_reported(cluster: Clust
     await cluster.beats(2)
     assert not (await disk.beat(obey=False)).orders
     assert cluster.words() == ("healthy", [])
+
+
+async def test_new_copyset_gets_no_data_while_a_working_member_has_yet_to_create_its_replica(cluster: Cluster) -> None:
+    await cluster.add_disks(3)
+    await cluster.term.pool_creation.create_pool("default", copysets=1)
+    entry = await cluster.term.namespace.create_volume("/a", GiB)
+    *early, late = cluster.disks
+    for disk in early:
+        await disk.beat()
+    cluster.groups[1, 1] = (1, (1, 2, 3), early[0].id)
+    cluster.sync()
+    for disk in early:
+        await disk.beat()
+    assert [order.kind for order in (await late.beat(obey=False)).orders] == [OrderKind.CREATE]
+    with pytest.raises(Unavailable):
+        cluster.term.segments.choose(entry)
+    await cluster.beats(2)
+    cluster.term.segments.choose(entry)
 
 
 async def test_established_copyset_is_never_recreated(pooled: Cluster) -> None:

@@ -12,7 +12,6 @@ from curve_storage.mds import leader_term as term
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.topology.metadata_mark import KEPT_TERMS, MetadataMark, is_from_lost_history
 from curve_storage.mds.topology.registry import Registration
-from curve_storage.mds.view.builder import PENDING
 from curve_storage.mds.view.reports import DiskState, ServerReport
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.model.holder import NodeHolder
@@ -346,45 +345,6 @@ async def test_session_newer_than_volume_record_is_fenced(pooled: Cluster) -> No
     await pooled.term.namespace.create_volume("/b", GiB)
 
 
-async def test_older_metadata_is_served_when_administrator_accepts_it(pooled: Cluster) -> None:
-    old = dict(pooled.pairs)
-    await pooled.term.namespace.create_volume("/a", GiB)
-    await changed(pooled)
-    pooled.config = pooled.config.model_copy(update={"serve_older_metadata": True})
-    await restore(pooled, old)
-    await pooled.beats(2)
-    await pooled.term.version_guard.wait_confirmed(0)
-    pooled.config = pooled.config.model_copy(update={"serve_older_metadata": False})
-    await pooled.lead()
-    # The disks have stored the accepted version, so the override is no longer needed.
-    await pooled.beats()
-
-
-async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster) -> None:
-    """Replicas have moved to those disks, so copysets would otherwise lose quorum permanently."""
-    await cluster.with_pool(disks=4, copysets=6)
-    old = dict(cluster.pairs)
-    await cluster.add_disks(2)
-    for number in (1, 2):
-        await cluster.term.admin_states.set_state(number, PENDING)
-    for _ in range(60):
-        cluster.term.scheduler_loop.run_once()
-        await cluster.beats()
-    assert not any({1, 2} & set(members) for _, members, _ in cluster.groups.values())
-    for disk in cluster.disks[:2]:
-        disk.up = False
-    await changed(cluster)
-    cluster.config = cluster.config.model_copy(update={"serve_older_metadata": True})
-    await restore(cluster, old)
-    await cluster.add_disks(1)
-    assert cluster.disks[-1].id not in range(1, 7), "the ids of the others are taken"
-    for disk in cluster.disks[2:]:
-        # Simulate a restart of the chunkserver.
-        await disk.register()
-    await cluster.beats(12)
-    assert not any(reason.critical for reason in cluster.term.health.evaluate())
-
-
 async def test_version_seen_by_only_one_disk_is_eventually_ignored(pooled: Cluster) -> None:
     """The other disks have moved on, so stopping the cluster would lose more than it could recover."""
     await changed(pooled)
@@ -423,24 +383,6 @@ async def test_newer_version_is_not_ignored_while_most_disks_are_silent(pooled: 
     for disk in pooled.disks:
         with pytest.raises(Unavailable, match="older than the data"):
             await disk.beat()
-
-
-async def test_disk_that_was_offline_when_older_metadata_was_accepted_does_not_stop_mds(pooled: Cluster) -> None:
-    old = dict(pooled.pairs)
-    await pooled.term.namespace.create_volume("/a", GiB)
-    await changed(pooled)
-    pooled.disks[0].up = False
-    served = pooled.config
-    pooled.config = served.model_copy(update={"serve_older_metadata": True})
-    await restore(pooled, old)
-    await pooled.beats(2)
-    await pooled.term.version_guard.wait_confirmed(0)
-    await changed(pooled)
-    pooled.config = served
-    await pooled.lead()
-    pooled.disks[0].up = True
-    await pooled.beats(2)
-    await pooled.term.namespace.create_volume("/b", GiB)
 
 
 async def test_unknown_disk_stops_mds_only_if_it_belongs_to_this_cluster(pooled: Cluster) -> None:

@@ -514,6 +514,7 @@ async def test_unresponsive_copyset_blocks_restore_until_it_is_given_up(scene: R
     while "curve rescue" not in scene.term.restore.status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
+    await scene.term.rescue.declare_lost(disk.id for disk in cluster.disks[1:])
     await lost_copysets.give_up(scene.term.context, list(scene.term.context.tables.copysets))
     await asyncio.sleep(2)
     waiting.cancel()
@@ -737,7 +738,7 @@ async def test_restore_does_not_wait_for_chunkservers_that_were_added_and_retire
 async def test_restore_does_not_wait_for_chunkservers_in_too_few_zones_for_a_copyset(scene: RestoreHarness) -> None:
     await scene.cluster.add_disks(6)
     for disk in scene.cluster.disks[3:]:
-        disk.up = disk.zone == "zone-0"
+        disk.up = disk.zone != "zone-0"
     await scene.restore(dict(scene.cluster.pairs))
     assert {kind for kind, _ in scene.found} == {"chunkserver_gone"}
 
@@ -757,7 +758,7 @@ async def test_chunks_of_a_copyset_that_was_added_and_lost_after_the_backup_are_
 
 
 async def forget_copyset(scene: RestoreHarness) -> int:
-    """Leave the metadata without copyset 1/9, as `serve_older_metadata` can, and return the ID of its volume."""
+    """Leave the metadata without copyset 1/9, as if etcd had lost it unnoticed, and return the ID of its volume."""
     _, volume = await hide_copyset(scene)
     tables = scene.term.context.tables
     await scene.term.context.state.commit(delete=[tables.segments_of(volume)[0], tables.copysets[1, 9]])

@@ -50,13 +50,15 @@ class Refusals:
                 todo="Use the certificate of the mount's node",
             )
         holder = tables.mounts.get(request.holder_id)
+        # A file system that a restore has discovered has no record until an administrator adopts it.
+        filesystem = tables.filesystems.get(mount.filesystem)
         report = pb.Refusal(
             kind=request.kind,
             mount_id=mount.id,
             holder_id=request.holder_id,
             holder_expired=request.holder_expired,
             path=printable(request.path)[:_MAX_PATH_LENGTH],
-            filesystem=tables.filesystems[mount.filesystem].name,
+            filesystem=filesystem.name if filesystem is not None else "",
             node=mount.node,
             holder_node=holder.node if holder is not None and holder.filesystem == mount.filesystem else "",
         )

@@ -33,6 +33,7 @@ from curve_storage.errors import (
     InUse,
     InvalidArgument,
     NotFound,
+    Unavailable,
 )
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests.base import SCOPE
@@ -342,10 +343,16 @@ class FilesystemRegistry:
             )
         used = Counter(key for each in tables.filesystems.values() for key in each.partitions)
         views = LazyCopysetViews(tables, self._context.monitor, self._context.clock.monotonic())
-        candidates = [views[key] for key in tables.pool_copysets[found.id]]
-        if not candidates:
+        keys = tables.pool_copysets[found.id]
+        if not keys:
             raise FailedPrecondition(
                 f"cannot place a partition: pool {pool} has lost all its metaservers", todo="Add metaservers to it"
+            )
+        candidates = [views[key] for key in keys if tables.copysets[key].established]
+        if not candidates:
+            raise Unavailable(
+                f"cannot place a partition: the copysets of pool {pool} are still being created",
+                todo="Start the metaservers that `curve status` reports as down, and retry",
             )
         while len(copysets) < count:
             copysets += (placement.choose_copyset(candidates, copysets, used),)

@@ -86,6 +86,9 @@ class RescueProcedure:
             await self._give_up_copysets()
             if tables.restore is None and not tables.rescuing:
                 await self._end_declarations(declared)
+        elif tables.restore is not None and tables.unestablished:
+            # The restore waits for these copysets, whose creation may have been interrupted.
+            await self._give_up_copysets()
         # This follows the choice, because a restore marks only the data of the rescues that have begun before its end.
         is_restoring = tables.restore is not None
         if is_restoring:

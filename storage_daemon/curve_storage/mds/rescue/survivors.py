@@ -3,6 +3,9 @@
 The replicas' own memberships count, and not the copyset's record, which lags behind a membership change. A *survivor*
 is an intact replica on a disk that is neither lost nor retired. A member is *gone* if it can never vote again: its disk
 is lost or retired, or its replica is corrupt or missing. It is *silent* if the MDS does not know its replica's state.
+
+A restore of the metadata can also find a copyset whose creation was *interrupted*: no reported replica has been used.
+Unless enough replicas exist to elect a leader, it has no survivor. `topology.new_copysets` gives the reason.
 """
 
 from collections.abc import Collection, Set
@@ -11,6 +14,7 @@ from enum import Enum
 
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.topology.new_copysets import may_create_voters
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ReplicaReport
 
@@ -48,8 +52,10 @@ class Assessor:
         self._now = now
 
     def is_affected(self, key: CopysetKey) -> bool:
-        """Return whether a copyset has a lost voter, according to its record or to one of its replicas."""
+        """Return whether a copyset was interrupted, or has a lost voter according to its record or a replica."""
         record = self._tables.copysets[key]
+        if self._is_interrupted(record):
+            return True
         voters = set(record.members)
         for report in self._reports(key).values():
             # A replica with an older epoch has left the copyset, or has yet to learn of a completed change.
@@ -75,7 +81,9 @@ class Assessor:
         # A silent member may complete a quorum, or have more of the log.
         if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):
             return Assessment(Outcome.WAITING, awaited=awaited)
-        return Assessment(Outcome.SURVIVOR, best) if best else Assessment(Outcome.NO_SURVIVOR)
+        if not best or self._is_interrupted(record):
+            return Assessment(Outcome.NO_SURVIVOR)
+        return Assessment(Outcome.SURVIVOR, best)
 
     def is_settled(self, key: CopysetKey) -> bool:
         """Return whether the reported logs of a copyset's survivors are final, because nobody can append to them."""
@@ -93,9 +101,7 @@ class Assessor:
         key = record.pool, record.id
         if (report := self._monitor.servers[member].replicas.get(key)) is not None:
             return report.corrupt
-        # The missing replica of a new copyset has yet to be created. A restored record may call one new that has
-        # changed its members since.
-        return record.established or (self._tables.restore is not None and key in self._monitor.used)
+        return not may_create_voters(self._tables, record)
 
     def count_missing_entries(self, key: CopysetKey, survivor: int) -> int | None:
         """Return how many entries a survivor lacks at least, or None if the reports do not tell."""
@@ -109,6 +115,10 @@ class Assessor:
         # Leaders report their logs only now and then, so that proves nothing about a replica that was not following.
         was_down = servers[survivor].online_since > servers[leader.leader].last_seen
         return None if was_down or survivor in leader.behind else 0
+
+    def _is_interrupted(self, record: CopysetRecord) -> bool:
+        is_restoring = self._tables.restore is not None
+        return is_restoring and not record.established and self._monitor.is_unused((record.pool, record.id))
 
     def _has_moved(self, record: CopysetRecord, voters: Set[int]) -> bool:
         """Return whether a copyset has left one of these voters, and all the replicas that remain are intact."""

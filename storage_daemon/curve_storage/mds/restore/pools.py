@@ -65,8 +65,7 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
     for pool_id, copyset_id in unrecorded(tables, monitor):
         if (report := _find_membership(tables, monitor, (pool_id, copyset_id))) is not None:
             members = tuple(sorted(report.voters))
-            # With `established`, a missing replica counts as lost, instead of being created empty.
-            is_new = _is_being_created(tables, monitor, (pool_id, copyset_id))
+            is_new = monitor.is_unused((pool_id, copyset_id))
             copyset = CopysetRecord(
                 pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=not is_new
             )
@@ -85,17 +84,8 @@ def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -
         return monitor.leaders[key]
     reports = (monitor.servers[holder].replicas[key] for holder in sorted(monitor.holders[key]))
     newest = max(reports, key=lambda report: report.epoch)
-    # A replica with a log may have missed moves, so that a lost disk is a voter without its knowledge.
-    possible_lost_voters = tables.lost if newest.last_index else tables.lost & {*newest.voters, *newest.outgoing}
-    return newest if possible_lost_voters or _is_being_created(tables, monitor, key) else None
-
-
-def _is_being_created(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> bool:
-    """Return whether all members of a copyset have listed their replicas, and none has ever had an entry of its log."""
-    if key in monitor.leaders or key in monitor.used:
-        return False
-    voters = {voter for holder in monitor.holders[key] for voter in monitor.servers[holder].replicas[key].voters}
-    return bool(voters) and voters <= find_reported(monitor) - tables.lost
+    # Any lost disk counts, because the replica may have missed the change that made that disk a voter.
+    return newest if tables.lost or monitor.is_unused(key) else None
 
 
 def find_reported(monitor: ClusterMonitor) -> set[int]:

@@ -1,7 +1,8 @@
 """Bring the metadata that was restored from a backup up to date, so that it can be served.
 
 1. Wait for chunkserver reports. Unknown chunkservers are registered, and leaders report the current members. The
-   wait lasts for as long as the silent chunkservers could hold a whole copyset that the backup lacks.
+   wait lasts for as long as the silent chunkservers could hold a copyset that the backup lacks, and until each copyset
+   that was still being created is either established or given up (see `topology.new_copysets`).
 2. Take the *inventory*: ask every copyset for its chunks, and for the copies of volume records (*facts*) that it keeps.
 3. Advance the counters past every ID that may have been issued since the backup.
 4. Store the records of the volumes and the file systems as the inventory has them.
@@ -110,13 +111,13 @@ class RestoreProcedure:
         """Run all steps of the restore."""
         tables = self._context.tables
         while True:
-            silent_pools = await self._await_chunkservers()
+            silent = await self._await_chunkservers()
             lost = set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)
             self._inventory = await inventory.take_in_passes(self._ask_copysets)
             # A further loss changes which disks to wait for, and which replies and records can be trusted.
             if lost == (set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)):
                 break
-        await self._apply_inventory(silent_pools)
+        await self._apply_inventory(silent_chunkservers.find_pools_with_unknown_losses(tables, silent))
 
     async def _apply_inventory(self, silent_pools: set[int]) -> None:
         """Store the records that follow from the inventory, and end the restore."""
@@ -140,14 +141,14 @@ class RestoreProcedure:
 
     # ---- Chunkservers and copysets
 
-    async def _await_chunkservers(self) -> set[int]:
+    async def _await_chunkservers(self) -> dict[int, set[int]]:
         """Wait for chunkserver reports, and record the pools and copysets that they reveal.
 
         The grace period is the time that a new leader gives the chunkservers to report. This always takes all of it,
         because the number of chunkservers is unknown.
 
         Returns:
-            The IDs of the pools in which lost disks could have held a whole copyset.
+            The lost chunkservers that could have held all replicas of a copyset, by the ID of its pool.
         """
         context = self._context
         self.status = "waiting for chunkservers to report"
@@ -167,18 +168,21 @@ class RestoreProcedure:
                 context.tables, context.monitor, *self._version_guard.latest_topology()
             )
             awaited = sorted({each for members in silent.values() for each in members} - context.tables.lost)
-            if not (leaderless or awaited):
-                # A copyset that the backup calls new may have had all its data on the lost disks of these pools.
-                context.monitor.used.update(key for key in context.tables.unestablished if key[0] in silent)
-                context.monitor.has_restore_heard_enough = True
-                return set(silent)
+            if not (leaderless or awaited or context.tables.unestablished):
+                return silent
             if leaderless:
                 await self._wait_for(dict.fromkeys(leaderless, "no leader"))
                 continue
-            self.status = (
-                f"waiting for chunkservers {_ids(awaited)}, which may hold copysets that were added after the backup. "
-                f"Start them. {_REMEDY}"
-            )
+            if awaited:
+                self.status = (
+                    f"waiting for chunkservers {_ids(awaited)}, which may hold copysets that were added after the "
+                    f"backup. Start them. {_REMEDY}"
+                )
+            else:
+                self.status = (
+                    f"waiting for the new copysets {list_copysets(sorted(context.tables.unestablished))}, whose data "
+                    f"may be on any disk of their pool. Start the disks that are down. {_REMEDY}"
+                )
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _wait_for(self, copysets: dict[CopysetKey, str]) -> None:

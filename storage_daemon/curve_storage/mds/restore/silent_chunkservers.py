@@ -2,20 +2,19 @@
 
 A copyset that was added after the backup has no record, so the restore learns of it only when one of its members
 reports it. A chunkserver is *silent* until it has listed its replicas. The restore need not wait for every silent one,
-but only while they could be all the members of some copyset.
+but only while they could be a quorum of some copyset. The other members may have no replica, as during a rebuild.
 
-For example, the copysets of a pool have three replicas in three zones. If only zones A and B have silent chunkservers,
-each copyset has a member in another zone, which has reported it. If a chunkserver in zone C is silent too, the restore
+For example, the copysets of a pool have three replicas in three zones. If only zone A has silent chunkservers, each
+copyset has a replica in another zone, which has been reported. If a chunkserver in zone B is silent too, the restore
 waits for all of them.
-
-A copyset that the backup calls new is created if no replica has a log. A member that has been down since the start has
-none, so the restore then waits for as long as the silent chunkservers could be a majority of the members.
 
 A disk that was declared *lost* never reports. It counts as silent all the same unless the backup has the outcome of its
 loss, so that the restore reports what it may have held.
 
 `tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began.
 """
+
+from collections.abc import Mapping
 
 from curve_storage.mds.restore.pools import count_zones, find_reported
 from curve_storage.mds.state.records import PoolRecord
@@ -49,16 +48,33 @@ def find_awaited(
     # Nothing is known about these, so they may be in any pool and zone.
     unregistered = {each for each in latest_chunkservers if not _has_registered(tables, each)}
     recently_lost = (latest_chunkservers & tables.lost) - unregistered
-    pools_with_new_copysets = {pool for pool, _ in tables.unestablished - monitor.used}
     for pool in tables.pools.values():
         lost = {each for each in recently_lost if tables.chunkservers[each].place == pool.place}
         silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
-        # This many members may have reported without revealing the data.
-        empty = (pool.replicas - 1) // 2 if pool.id in pools_with_new_copysets else 0
-        could_hold_copyset = len(silent) >= pool.replicas - empty and count_zones(tables, silent) >= pool.zones - empty
-        if could_hold_copyset:
+        if _could_be_members(tables, silent, pool, except_for=(pool.replicas - 1) // 2):
             awaited[pool.id] = silent
     return awaited
+
+
+def find_pools_with_unknown_losses(tables: Tables, lost: Mapping[int, set[int]]) -> set[int]:
+    """Return the IDs of the pools that may have lost a copyset of which neither the backup nor a report tells.
+
+    `lost` is the last result of `find_awaited`, in which all chunkservers have been declared lost.
+    """
+    rescued = {pool for pool, _ in tables.rescuing}
+    # All data in a pool with a rescue is reported as rescued. That covers the rare copyset that had only a quorum of
+    # its replicas, so such a pool counts only if the lost disks could be all the members of one.
+    return {
+        pool
+        for pool, disks in lost.items()
+        if pool not in rescued or _could_be_members(tables, disks, tables.pools[pool], except_for=0)
+    }
+
+
+def _could_be_members(tables: Tables, chunkservers: set[int], pool: PoolRecord, *, except_for: int) -> bool:
+    """Return whether chunkservers could be the members of one of a pool's copysets, except for this many of them."""
+    has_enough_zones = count_zones(tables, chunkservers) >= pool.zones - except_for
+    return has_enough_zones and len(chunkservers) >= pool.replicas - except_for
 
 
 def _has_registered(tables: Tables, chunkserver: int) -> bool:

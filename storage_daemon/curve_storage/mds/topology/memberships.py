@@ -10,8 +10,7 @@ committed. Replacing member 3 with member 4 gives these reports, if the record h
     1, 2, 4, not yet committed   8      RUNNING  no
     1, 2, 4, committed           8      DONE     yes
 
-A new copyset is *established* once all its initial members have reported their replicas. With `serve_older_metadata`,
-one replica with a log suffices, because a member without a replica may have been removed since.
+The record also says whether a new copyset is *established*, which `new_copysets` decides.
 """
 
 import msgspec
@@ -19,12 +18,15 @@ import msgspec
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.topology.new_copysets import may_establish
 from curve_storage.mds.view.operations import ChangeState, LeaderReport
 from curve_storage.mds.view.reports import ReplicaReport
 
 
 async def store_reported(context: MdsContext, chunkserver: int, keys: list[CopysetKey]) -> None:
     """Store in etcd what a chunkserver's heartbeat has revealed about the members of these copysets."""
+    # A new copyset can also become established because a member has fallen silent, which changes no report.
+    keys = sorted((context.monitor.servers[chunkserver].replicas.keys() & context.tables.unestablished).union(keys))
     # Most heartbeats change nothing, and need not wait for the lock. The others are examined again under it.
     if not any(_updated_record(context, chunkserver, key) for key in keys):
         return
@@ -44,16 +46,9 @@ def _updated_record(context: MdsContext, chunkserver: int, key: CopysetKey) -> C
         members = tuple(sorted(report.voters))
         rescue = record.rescue or find_forgotten_rescue(report, record.epoch)
         changed = msgspec.structs.replace(record, members=members, epoch=report.epoch, established=True, rescue=rescue)
-    elif not record.established and _is_established(context, record):
+    elif not record.established and may_establish(context.tables, context.monitor, record, context.clock.monotonic()):
         changed = msgspec.structs.replace(record, established=True)
     return None if changed == record else changed
-
-
-def _is_established(context: MdsContext, record: CopysetRecord) -> bool:
-    key = record.pool, record.id
-    if context.config.serve_older_metadata and key in context.monitor.used:
-        return True
-    return set(record.members).issubset(context.monitor.holders.get(key, ()))
 
 
 def find_forgotten_rescue(report: LeaderReport | ReplicaReport, recorded_epoch: int) -> PendingRescue | None:

@@ -79,17 +79,15 @@ class StampIssuer:
         """Return whether to abandon all other histories now. This happens at most once in each term.
 
         The MDS cannot know whether such a history exists, because only chunkservers that are down may have seen it. It
-        therefore waits until those count as offline, and requires a majority to have accepted this one. There is no
-        wait with `serve_older_metadata`, by which the administrator has accepted the loss of any newer history.
+        therefore waits until those count as offline, and requires a majority to have accepted this one.
         """
-        config = self._context.config
         if not self._confirmation.is_confirmed:
             return False
         age = self._context.clock.monotonic() - self._context.monitor.started
         # A witness is a chunkserver that has presented a matching mark in this term.
         witnesses, known = self._confirmation.count()
         has_majority = 2 * witnesses > known
-        return has_majority and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
+        return has_majority and age >= self._context.config.heartbeat.offline_after
 
     async def _settle(self, highest_reported: int) -> None:
         """Declare this metadata authoritative, by raising its version above any that lost metadata may have reached.

@@ -18,7 +18,7 @@ heartbeat. This module judges those marks:
 A new leader does not serve volumes until it has enough witnesses (see `confirmation`). Other histories are abandoned
 (*settled*) once most chunkservers have worked with this one for a while, or by a *restore*, which recovers the missing
 metadata from the chunkservers. Both raise `ClusterRecord.settled` above their stamps. Nothing is refused during a
-restore, nor if an administrator has accepted the loss of the newer data by setting `serve_older_metadata`.
+restore.
 
 A refusal is kept in `state.refusal`, and `state.check` raises it. The *grace period* is the time that a new leader
 gives the chunkservers to report.
@@ -209,15 +209,9 @@ class MetadataVersionGuard:
         self._confirmation.exclude(chunkserver)
 
     def _refuse(self, why: str) -> None:
-        """Stop serving and changing the metadata for the rest of the term, unless `serve_older_metadata` is set."""
+        """Stop serving and changing the metadata for the rest of the term."""
         context = self._context
         if context.state.refusal is not None:
-            return
-        if context.config.serve_older_metadata:
-            log.warning(
-                "serving outdated metadata because serve_older_metadata is set; recently written data may be lost",
-                why=why,
-            )
             return
         error = Unavailable(
             f"the metadata in etcd is older than the data of this cluster: {why}. Serving it would destroy data",

@@ -4,8 +4,8 @@ Orders are level-triggered. They are derived only from the records and the repor
 until a report shows that they have taken effect.
 
 An *operation* is a membership change or leader transfer that a scheduler has started. An *epoch* is that of a copyset's
-membership, which starts at 1 and increases with every completed change. A new copyset is *established* once all its
-initial members have reported their replicas. `monitor.holders` lists the chunkservers that report each copyset.
+membership, which starts at 1 and increases with every completed change. `monitor.holders` lists the chunkservers
+that report each copyset. `new_copysets` explains when a replica may be created as a voter.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,9 +14,9 @@ from enum import Enum
 from typing import NamedTuple
 
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import CopysetRecord, PoolRecord
+from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.topology import new_copysets
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState, FinishedOperation
 from curve_storage.mds.view.reports import ReplicaReport
@@ -109,9 +109,7 @@ class OrderPlanner:
             return
         for key in sorted(assigned - reported.keys()):
             record = context.tables.copysets[key]
-            # Only a new copyset is created with its initial voters. A replica that is missing later has lost its data
-            # and its votes, and must be rebuilt by a membership change.
-            if not record.established and not self._may_exist(key):
+            if new_copysets.may_create_voters(context.tables, record):
                 yield Order(OrderKind.CREATE, key, record.epoch, members=record.members)
         for key in reported.keys() - assigned:
             pool_id, _ = key
@@ -138,39 +136,13 @@ class OrderPlanner:
                 record = context.tables.copysets[key]
                 yield Order(OrderKind.CREATE, key, record.epoch, members=record.members)
 
-    def _may_exist(self, key: CopysetKey) -> bool:
-        """Return whether a copyset that outdated metadata lists as not yet created may in fact exist already.
-
-        Creating it again would start a second Raft group, of empty replicas, under the same ID.
-
-        The metadata may predate the copyset's first start, and the copyset may have different members by now.
-        """
-        context = self._context
-        tables, monitor = context.tables, context.monitor
-        if tables.restore is None and not context.config.serve_older_metadata:
-            return False
-        # Even a replica with the initial members may have missed their change.
-        if key in monitor.used:
-            return True
-        if tables.restore is not None:
-            return not monitor.has_restore_heard_enough
-        pool_id, _ = key
-        return self._may_hide_majority(tables.pools[pool_id])
-
-    def _may_hide_majority(self, pool: PoolRecord) -> bool:
-        """Return whether the disks of a pool that have yet to list their replicas could be a quorum of a copyset."""
-        tables, servers = self._context.tables, self._context.monitor.servers
-        disks = {each.id for each in tables.chunkservers.values() if each.place == pool.place and each.admin != RETIRED}
-        silent = [each for each in disks - tables.lost if each not in servers or not servers[each].has_full_report]
-        return len(silent) > pool.replicas // 2
-
     def _is_remnant(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> bool:
-        """Return whether a replica belongs to a lost copyset, and is corrupt or was never completed.
+        """Return whether a replica belongs to a lost copyset, and is corrupt, empty or was never completed.
 
         An intact one of which the MDS had not known is the last copy of its data, and is never deleted.
         """
         is_voter = chunkserver in replica.voters or chunkserver in replica.outgoing
-        return key in self._context.tables.lost_copysets and (replica.corrupt or not is_voter)
+        return key in self._context.tables.lost_copysets and (replica.corrupt or replica.is_unused or not is_voter)
 
     def _is_stale_replica(self, chunkserver: int, replica: ReplicaReport, record: CopysetRecord) -> bool:
         """Return whether a replica has been removed from its copyset and can safely be deleted.

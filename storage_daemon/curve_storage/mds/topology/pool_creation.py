@@ -182,12 +182,13 @@ class PoolCreation:
         return as_candidates([node for node in nodes if node.online and not node.draining], replicas, zones)
 
     async def wait_for_leaders(self, pool: PoolRecord, timeout: float) -> None:
-        """Wait until every copyset of the pool has a leader, or until `timeout` seconds have passed."""
-        keys = [key for key in self._context.tables.copysets if key[0] == pool.id]
-        deadline = self._context.clock.monotonic() + timeout
+        """Wait until every copyset of the pool can take data, or until `timeout` seconds have passed."""
+        context = self._context
+        deadline = context.clock.monotonic() + timeout
         while True:
-            now = self._context.clock.monotonic()
-            if now >= deadline or all(self._context.monitor.leader(key, now) for key in keys):
+            now = context.clock.monotonic()
+            records = (context.tables.copysets[key] for key in context.tables.pool_copysets.get(pool.id, ()))
+            if now >= deadline or all(context.monitor.is_available(each, now) for each in records):
                 return
             await asyncio.sleep(0.1)
 

@@ -235,10 +235,10 @@ def _within_load(planned: list[tuple[int, ...]], load: Counter[int], max_load: i
 def _first_id(context: MdsContext, pool: PoolRecord) -> int:
     """Return the ID from which to search for unused copyset IDs.
 
-    Restored or outdated metadata may lack copysets whose disks are all down. Reusing such an ID would merge two Raft
+    Restored metadata may lack copysets whose disks are all down. Reusing such an ID would merge two Raft
     groups when those disks return. No counter can tell which IDs they have, so the new ones start at a random point.
     """
     cluster = context.tables.cluster
-    if context.config.serve_older_metadata or (cluster is not None and cluster.restored_ms):
+    if cluster is not None and cluster.restored_ms:
         return context.rng.randrange(*_RANDOM_IDS)
     return pool.copysets + 1

@@ -6,7 +6,7 @@ secret and its ID when it first registers. All changes are made under the topolo
 A disk that has a secret but no record is either another cluster's, or shows that etcd has lost changes. The disk's
 *mark* tells which: it is the cluster ID and the newest version of the metadata that the disk has seen. The *version
 guard* (`metadata_version`) compares marks with etcd, and stops the MDS from serving outdated metadata. An administrator
-*accepts* such a loss by restoring a metadata backup, or by setting `serve_older_metadata`.
+*accepts* such a loss by restoring a metadata backup.
 
     Record  Secret  The disk is                         Result
     yes     any     known                               its record is updated
@@ -43,9 +43,6 @@ from curve_storage.mds.view.reports import ServerReport
 from curve_storage.model.feature_level import OLDEST
 from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 from curve_storage.untrusted import shell_word
-
-_SKIPPED_IDS = 1000
-"""The number of chunkserver IDs to skip when serving outdated metadata, which may not know the latest IDs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +174,7 @@ class TopologyRegistry:
         # This stops the MDS from serving if the disk is ours and the loss is not accepted.
         self._version_guard.check_unknown_disk(registration.address, mark)
         is_ours = tables.cluster is not None and mark.cluster == tables.cluster.cluster_id
-        is_loss_accepted = self._context.config.serve_older_metadata or self._version_guard.predates_restore(mark)
+        is_loss_accepted = self._version_guard.predates_restore(mark)
         is_id_free = registration.id > 0 and registration.id not in tables.chunkservers
         if not (is_ours and is_loss_accepted and is_id_free):
             raise Unauthenticated(
@@ -260,14 +257,13 @@ class TopologyRegistry:
         )
 
     async def _free_id(self) -> int:
-        """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
+        """Reserve a chunkserver ID that no disk has had."""
         tables = self._context.tables
-        floor = max(tables.chunkservers, default=0) + _SKIPPED_IDS if self._context.config.serve_older_metadata else 0
         # During a restore, a chunkserver that was added after the backup may still be down, and so have no record. The
         # other disks remember its ID, which must not be reused.
         remembered_ids, _pool_ids = self._version_guard.latest_topology()
         while True:
-            number = await self._context.state.reserve("chunkserver", batch=1, floor=floor)
+            number = await self._context.state.reserve("chunkserver", batch=1)
             if number not in tables.chunkservers and number not in tables.copysets_of and number not in remembered_ids:
                 return number
 

@@ -5,7 +5,7 @@ of the views. A *suspect* is a copyset that may be unhealthy, and only suspects 
 
 A chunkserver is ONLINE, then UNSTABLE once it misses heartbeats, and OFFLINE when it has been silent for so long that
 its replicas must be rebuilt. An UNSTABLE one is neither `online` nor `offline` in its view. A replica is *halted* if it
-needs a newer version to continue. A copyset is *unestablished* until each initial member has reported its replica.
+needs a newer version to continue. A copyset is *unestablished* while its initial replicas are being created.
 It is *lagging* if it has learners, which are new members that do not vote yet, or voters that are behind. A `place` is
 the kind and the name of a pool, and replicas move only between daemons that have the same one.
 """

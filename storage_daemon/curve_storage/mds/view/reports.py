@@ -7,8 +7,8 @@ is missing. A silent chunkserver is *unstable* after `unhealthy_after`, and *off
 replicas are rebuilt elsewhere. The *grace period* is the time that a new MDS leader gives the chunkservers to report. A
 replica is *halted* if it has received data from a newer version, and waits for its daemon to be upgraded.
 
-A copyset is *established* once all its initial members have reported their replicas. Before that, an absent replica has
-merely not been created yet. A *term* in a report is that of Raft. "This term" is the time since this MDS became leader.
+A copyset is *established* once its initial replicas have been created (see `topology.new_copysets`). Before that, it
+gets no data. A *term* in a report is that of Raft. "This term" is the time since this MDS became leader.
 """
 
 from dataclasses import dataclass, field
@@ -73,6 +73,11 @@ class ReplicaReport:
     applied: int = 0
     last_term: int = 0
     last_index: int = 0
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the replica is still as it was created with its copyset: intact, and without any log entry."""
+        return not self.last_index and not self.corrupt and self.epoch == 1
 
 
 @dataclass(slots=True)
@@ -162,10 +167,6 @@ class ClusterMonitor:
         self.servers: dict[int, ServerState] = {}
         # The chunkservers that were in use before a restore of the metadata in this term. The backup may lack some.
         self.used_before_restore: set[int] = set()
-        # Whether a restore has waited for enough chunkservers to know which copysets may have been used.
-        self.has_restore_heard_enough = False
-        # The copysets that may have had a log. They stay here if the disk that has shown this is lost or fails.
-        self.used: set[CopysetKey] = set()
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         # The chunkservers that report a replica of each copyset, whether or not they are members.
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
@@ -246,8 +247,6 @@ class ClusterMonitor:
             if chunkserver not in holders:
                 self.holders[key] = (*holders, chunkserver)
         state.replicas[key] = replica
-        if replica.last_index or replica.corrupt or replica.epoch != 1:
-            self.used.add(key)
         if replica.corrupt:
             state.corrupt.add(key)
         elif state.corrupt:
@@ -321,6 +320,10 @@ class ClusterMonitor:
         former.leads.discard(key)
         self._leaderless_since[key] = former.last_seen
 
+    def is_unused(self, key: CopysetKey) -> bool:
+        """Return whether no reported replica of a copyset has ever had a log entry."""
+        return all(self.servers[holder].replicas[key].is_unused for holder in self.holders.get(key, ()))
+
     def leader(self, key: CopysetKey, now: float) -> int:
         """Return the copyset's leader, or 0 if it has none that is online."""
         known = self.leaders.get(key)
@@ -359,11 +362,13 @@ class ClusterMonitor:
         return frozenset(report.behind if report is not None else ())
 
     def is_available(self, record: CopysetRecord, now: float, *, allow_handover: bool = False) -> bool:
-        """Return whether the copyset has an online leader and an online quorum.
+        """Return whether the copyset is established, and has an online leader and an online quorum.
 
         With `allow_handover`, a copyset that has only just lost its leader still counts as available, because the old
         leader reports a leader transfer before the new one does.
         """
+        if not record.established:
+            return False
         key = (record.pool, record.id)
         leader = self.leader(key, now)
         if leader and key in self.servers[leader].halted:

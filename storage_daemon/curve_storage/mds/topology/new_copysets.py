@@ -1,0 +1,37 @@
+"""Decide when the replicas of a new copyset may be created, and when it may get data. This module performs no I/O.
+
+An empty replica that starts as a voter is safe only in a copyset without data. In any other, it could help to elect a
+leader that lacks acknowledged writes. One stored flag, `CopysetRecord.established`, separates the two cases:
+
+    established  A missing replica is                            The MDS places data in the copyset
+    no           created as one of the initial voters            no
+    yes          lost, and rebuilt by a change of the members    yes
+
+The flag is never cleared, so only a backup can have an outdated one: the copyset may have got data, and other members,
+after the backup was taken. A restore of the metadata therefore creates no voter, and does not end while a copyset is
+unestablished. If any replica has been used, the copyset becomes established. Otherwise, it is given up once every disk
+of its pool has reported or is lost (see `mds.rescue.survivors`), and a copyset with another ID takes its place.
+"""
+
+from curve_storage.mds.state.records import CopysetRecord
+from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.view import disks
+from curve_storage.mds.view.reports import ClusterMonitor
+
+
+def may_create_voters(tables: Tables, record: CopysetRecord) -> bool:
+    """Return whether the members that lack a replica of a copyset may create an empty one that votes."""
+    return not record.established and tables.restore is None
+
+
+def may_establish(tables: Tables, monitor: ClusterMonitor, record: CopysetRecord, now: float) -> bool:
+    """Return whether the creation of a copyset's initial replicas is over at the monotonic time `now`."""
+    key = record.pool, record.id
+    absent = set(record.members).difference(monitor.holders.get(key, ()))
+    if not absent:
+        return True
+    if monitor.is_unused(key):
+        return False
+    # The other members have elected a leader. A working member is about to create its replica, which is cheaper than
+    # rebuilding it. One that is down must not keep the copyset from getting data.
+    return tables.restore is not None or all(disks.is_gone(tables, monitor, member, now) for member in absent)
