@@ -76,18 +76,16 @@ def test_documented_conditions_and_events_exist() -> None:
 
 
 MESSAGES = [
-    "the etcd program was not found",
-    "needs root, and the volume host runs as another user",
-    "the path is too long for Unix sockets",
-    "has exited; its last log lines are:",
-    "timed out waiting for",
     "unknown parameter",
     "is not a valid value for parameter",
     "the volume is attached to node",
-    "already in use by another pod",
     "was not modified",
     "waiting for the keeper",
-    "not a file system",
+    "no operator has reconciled this resource yet",
+    "the MDS has metadata of cluster",
+    "its access mode allows one node, and it is in use on node",
+    "a pod still has the dead mount",
+    "failed to repair bad blocks found by the scrub",
 ]
 
 
