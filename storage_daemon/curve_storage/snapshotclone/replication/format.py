@@ -1,4 +1,4 @@
-"""The objects through which two sites replicate, without I/O. docs/development/formats.md specifies them.
+"""The objects through which two sites replicate, without I/O. docs/development/formats.md has their names.
 
 Each site writes one `State`, which lists its recovery points (snapshots of all volumes at one instant). To send a
 point, it uploads the changed blocks as `Changes` objects, and then announces them with an `Offer` in its state.
