@@ -1,6 +1,7 @@
 """Keep a new PVC from getting a backup or an empty volume while an adopted cluster still has its volume.
 
-If Kubernetes has lost its state and Curve's disks were adopted, the volumes are alive but have no PersistentVolumes.
+After Kubernetes has lost its state, a new CurveCluster can *adopt* the disks of the old one (`spec.earlierData.adopt`).
+The volumes on those disks still have their data, but no PersistentVolumes. The labels of each volume name its PVC.
 """
 
 import asyncio
@@ -31,7 +32,10 @@ class _Volume(NamedTuple):
 
 
 class AdoptedVolumes:
-    """The volumes of one driver. They are listed only once, because those of the adopted cluster existed before."""
+    """Finds the volumes of one CSI driver that have lost their PersistentVolumes.
+
+    The volumes are listed only at the first check, because all adopted ones already exist by then.
+    """
 
     def __init__(self, kube: KubeClient, cluster: Cluster, driver: str, *, is_shared: bool) -> None:
         self._kube = kube
@@ -43,7 +47,12 @@ class AdoptedVolumes:
         """The CSI IDs of the volumes of each PVC."""
 
     async def check_none_left(self, claim: str, new_name: str) -> None:
-        """Raise FailedPrecondition if a PVC has a volume without a PersistentVolume, other than the new one."""
+        """Raise FailedPrecondition if a volume that is labelled with a PVC has no PersistentVolume.
+
+        Args:
+            claim: The PVC, as NAMESPACE/NAME.
+            new_name: The PersistentVolume that is being provisioned for the PVC. Its volume is ignored.
+        """
         async with self._lock:
             if self._handles is None:
                 handles = defaultdict(list)
@@ -59,7 +68,7 @@ class AdoptedVolumes:
             if name == new_name:
                 continue
             found = await self._kube.get(PersistentVolume, name) if name else None
-            # One that is only reserved counts as missing, because Kubernetes may be about to bind it to this PVC.
+            # An unbound PersistentVolume counts as missing, because Kubernetes may be about to bind it to this PVC.
             if found is None or found.spec.claim_ref is None or not found.spec.claim_ref.uid:
                 raise FailedPrecondition(
                     f"cannot restore the PVC: {describe_orphan(name, handle, volume.size)}",

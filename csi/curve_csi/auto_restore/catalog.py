@@ -4,7 +4,7 @@ A PVC is named as NAMESPACE/NAME. An *unreadable* backup is known only by its ID
 needs a missing key or a newer version. The ID tells its *series*, which is the set of backups of one volume.
 
 A PVC never gets an older backup or an empty volume because something is wrong with its newest backup. It waits until
-the cause is removed, or until RESTORE_FROM says what it should get.
+the cause is removed, or until its annotation RESTORE_FROM names a backup or asks for an empty volume.
 """
 
 from collections import defaultdict
@@ -29,7 +29,7 @@ _MAX_NAMED_CLUSTERS = 5
 
 @dataclass(frozen=True)
 class FormerCluster:
-    """The cluster whose backups are used. Those that were taken after the second `at_ms` are ignored."""
+    """The cluster whose backups are used. If `at_ms` is set, backups that were taken in a later second are ignored."""
 
     id: str
     at_ms: int | None = None
@@ -40,9 +40,9 @@ class FormerCluster:
 
 @dataclass(frozen=True, slots=True)
 class ClaimBackup:
-    """A backup of a PVC that is complete, or was until it `has_vanished` from the bucket.
+    """A completed backup of a PVC. If it `has_vanished` from the bucket since then, it cannot be restored.
 
-    `volume_mode` and `namespace_uid` are empty unless a VolumeSnapshot has made it.
+    `volume_mode` and `namespace_uid` are empty unless the backup was made for a VolumeSnapshot.
     """
 
     id: str
@@ -196,10 +196,12 @@ class Catalog:
         own_series = {series_of(each.id) for each in history}
         for series, backup in self._unreadable.items():
             error = to_exception(backup.error)
-            # A series without any readable backup may belong to any PVC. One corrupt object must not hold up the PVCs
-            # that have other backups. A missing key does, because it hides everything since a rotation.
-            may_be_own = series not in self._readable_series and not (history and isinstance(error, Corruption))
-            if series in own_series or may_be_own:
+            # A series without any readable backup may belong to any PVC.
+            is_owner_unknown = series not in self._readable_series
+            # One corrupt object must not hold up all the PVCs that have readable backups. A missing key does hold them
+            # up, because it hides every backup since the rotation that introduced the key.
+            is_tolerated = bool(history) and isinstance(error, Corruption)
+            if series in own_series or (is_owner_unknown and not is_tolerated):
                 raise FailedPrecondition(
                     f"the backup {backup.id} may be its newest one, but is unreadable: {error}",
                     todo=f"Make that backup readable, or delete it. {describe_choices(claim)}",

@@ -1,8 +1,13 @@
 """Wrap a driver's controller service, so that a new PVC is filled from the backup that a former cluster has made of it.
 
-Each CreateVolume call reads the setting from the API server, so no PVC can be created before the setting has arrived.
+The *setting* is `spec.backup.restoreFrom` of the CurveCluster, which names the former cluster. CreateVolume reads it
+from the API server instead of a cache, so that no PVC gets an empty volume because the setting has not arrived yet.
+
 The chosen backup is recorded before anything is created. A repeated call then continues that restore, even if the
 bucket or the setting has changed.
+
+Each PVC name normally gets its backup once. After the data has been *delivered* to a PVC, a later PVC of that name is
+empty, because the user may have deleted the first one to get rid of its data. `_is_reinstalled` has the exception.
 """
 
 from datetime import datetime
@@ -107,7 +112,7 @@ class AutoRestore:
     async def _create_for_new_claim(
         self, request: csi.CreateVolumeRequest, context: Any, claim: PersistentVolumeClaim, record: StoredRecord
     ) -> csi.CreateVolumeResponse:
-        """Decide what a PVC gets for which no restore has begun, and create that."""
+        """Create the volume of a PVC whose restore has not begun, either from a backup or empty."""
         is_chosen_by_user = RESTORE_FROM in claim.metadata.annotations
         spec = await self._read_spec()
         # An adopted cluster keeps its ID, so this also applies if the setting names the present cluster.
@@ -143,7 +148,10 @@ class AutoRestore:
         *,
         is_repeated: bool,
     ) -> Restore | None:
-        """Choose the backup of a PVC, or return None if it certainly has none. Raises if the PVC must wait."""
+        """Choose the backup of a PVC, or return None if it certainly has none. Raises if the PVC must wait.
+
+        `is_repeated` says that an earlier PVC of the same name has already been restored from the former cluster.
+        """
         name = f"{claim.namespace}/{claim.name}"
         chosen_id = claim.metadata.annotations.get(RESTORE_FROM)
         try:
@@ -212,6 +220,7 @@ def _is_reinstalled(claim: PersistentVolumeClaim, earlier: Restore) -> bool:
     Helm uninstalls a release that has failed. That deletes the release's PVCs, and those that its objects own.
     """
     owners = _list_owners(claim)
+    # Owners that were deleted and installed again have new UIDs.
     has_new_owners = bool(owners or earlier.owners) and set(owners).isdisjoint(earlier.owners)
     return HELM_RELEASE in claim.metadata.annotations or has_new_owners
 

@@ -138,8 +138,8 @@ class NodeMounts:
                 )
             yield bound
         finally:
-            # The path keeps this node's exclusive access to the volume, so it must not wait for `release`, which other
-            # calls can postpone. That retries a failure.
+            # While this bind mount exists, the node keeps its exclusive access to the volume. It is therefore removed
+            # here instead of in `release`, which other calls can postpone. If this fails, `release` tries again.
             with suppress(CurveError):
                 await mounts.detach(path)
                 mounts.remove_mount_point(path)
@@ -202,8 +202,10 @@ class NodeMounts:
     def _needed_paths(self, directory: Path, table: list[Mount]) -> set[Path]:
         """Return the mounts in a file system's private directory that must stay while no volume is being published.
 
-        These are the FUSE mount and the markers of its exclusive access, if a pod uses it. Otherwise the mount ends,
-        and its exclusive access with it. The directory can also have leftovers of `open_volume` and of dead mounts.
+        If a pod uses the FUSE mount, these are that mount and its *markers*, the bind mounts by which
+        `ExclusiveVolumes` remembers the volumes that only this node may write to. Otherwise nothing stays, and the
+        unmount also ends that exclusive access. Anything else in the directory is left over from `open_volume` or from
+        a dead mount.
         """
         mount = mountinfo.find_topmost(directory / _MOUNT, table)
         if mount is None or not any(each.device == mount.device for each in self.pod_mounts(table)):
