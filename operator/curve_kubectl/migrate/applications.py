@@ -1,8 +1,11 @@
 """Find the PVCs that a command names, and the workloads that it stops and starts for them. This performs no I/O.
 
 An *application* is a set of PVCs that switch to their new volumes during one stop, with the StatefulSets and
-Deployments that use them. While the command has stopped a workload, a label of it says how to start it again. An
-annotation would not do, because `kubectl rollout undo` restores those that a Deployment had with an earlier revision.
+Deployments that use them.
+
+When the command scales a workload to zero, it *marks* the workload with a label whose value, such as "3-replicas", says
+how to start it again. An annotation would not do, because `kubectl rollout undo` resets the annotations of a Deployment
+to those of an earlier revision.
 """
 
 import re
@@ -135,7 +138,15 @@ def select(subjects: Sequence[Subject], objects: NamespaceObjects, *, is_shared:
                 omitted[name] = reason
             else:
                 claims.add(name)
-    applications = [Application((name,)) for name in sorted(claims)]
+    return Selection(_group_into_applications(sorted(claims), workloads), omitted)
+
+
+def _group_into_applications(claims: Sequence[str], workloads: Sequence[Workload]) -> list[Application]:
+    """Begin with one application for each PVC, and merge those whose PVCs are used by the same workload.
+
+    A marked workload gets an application even if none of its PVCs is left to migrate, so that it is started again.
+    """
+    applications = [Application((name,)) for name in claims]
     # An operator would undo the scaling of its workload, and knows better how to stop its database.
     for workload in (each for each in workloads if each.metadata.controller is None):
         used = [each for each in applications if any(find_replica(workload, name) is not None for name in each.claims)]
@@ -145,7 +156,7 @@ def select(subjects: Sequence[Subject], objects: NamespaceObjects, *, is_shared:
                 (*(other for each in used for other in each.workloads), workload),
             )
             applications = [*(each for each in applications if each not in used), joined]
-    return Selection(applications, omitted)
+    return applications
 
 
 def _explain_omission(name: str, objects: NamespaceObjects, is_shared: bool | None) -> str:
@@ -209,7 +220,8 @@ def check_stop(workload: Workload) -> None:
 def plan_stop(workload: Workload, *, is_repeated: bool) -> Manifest | None:
     """Return the patch that scales a workload to zero and keeps its PVCs, or None if nothing is left to change.
 
-    `is_repeated` says that this command has stopped it before. The label of an earlier command may be outdated.
+    `is_repeated` says that this command has stopped the workload before, so the number in its label is still valid even
+    if something has scaled it up since. The label of an earlier command counts only if the workload is still stopped.
     """
     if workload.spec.replicas == 0 and not (is_marked(workload) and _deletes_claims(workload)):
         return None

@@ -112,7 +112,8 @@ def _choose_namespace(kubectl: Kubectl, subjects: Sequence[Subject]) -> Kubectl:
 
 
 def _read_namespace(user: Kubectl) -> NamespaceObjects:
-    # A PVC is missing only while it has a record, so one that was missed shows in the volumes before or after.
+    # A concurrent migration may delete a PVC and create it again, so that the list of PVCs lacks it. During that gap,
+    # a PersistentVolume has the migration's record. The volumes are read before and after the PVCs to find that record.
     before = user.list(PersistentVolume)
     claims = {each.name: each for each in user.list(PersistentVolumeClaim)}
     volumes = {each.name: each for each in user.list(PersistentVolume)}

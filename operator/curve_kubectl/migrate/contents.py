@@ -1,15 +1,20 @@
 """Keep the data of copied files equal to that of their originals, at a cost that follows the changes.
 
-This is part of `copier`, the program in the pod of a migration. Of a file that may have changed, the original is
-read, and only the blocks whose digests differ are written and read back.
+This is part of `copier`, the program in the pod of a migration. It makes *live passes* while the application still
+writes to the originals, and a *last pass* after the application has stopped. If a file may have changed, a pass reads
+the original, writes only the blocks whose digests differ, and reads those back to verify them.
 
-The same ctime does not prove that a file is unchanged. A write sets it when it begins, and may then stall for any time.
-Most writes to a mapped page do not set it at all. Both need a file that is open for writing, however. The last pass
-therefore skips a file only if no process had it open for writing just before it was copied.
+The application is down during the last pass, so that pass should skip unchanged files without reading them. It compares
+each file's *version*: its inode number, size, mtime and ctime. An equal version is not proof enough, for two reasons:
 
-The last pass has another pod, to which `save` and `load` hand on what is known about the copies. Its new mount may show
-an old ctime with new data, because `fdatasync` does not make the ctime durable, and the device may have been lost. The
-versions therefore count only if `save` has confirmed them in the old mount, after the application's last write.
+- A write sets the ctime when it begins, and may then stall for any time. Most writes to a mapped page do not set it at
+  all. Both kinds need a file that is open for writing, however. A file is therefore skipped only if no process had it
+  open for writing just before it was copied.
+- The last pass runs in a new pod, with a new mount. That mount may show an old ctime with new data, because `fdatasync`
+  does not make the ctime durable, and the old mount may have lost its device. A file is therefore skipped only if the
+  old pod has seen the same version in its own mount, after the application's last write.
+
+The old pod makes that check in `save`, which writes what is known about the copies to a file. The new pod calls `load`.
 """
 
 import ctypes
@@ -251,7 +256,10 @@ class Contents:
         """
         self.prune(files)
         for number, (path, copy) in enumerate(self._copies.items(), 1):
-            if copy.version != files[path].stored or not (is_live or copy.is_certain):
+            has_changed = copy.version != files[path].stored
+            # A live pass may miss a change that has left the version as it was. The last pass must not.
+            needs_proof = not is_live and not copy.is_certain
+            if has_changed or needs_proof:
                 copy.version = ()
                 with _tolerating_changes(is_live):
                     self._update_file(path, files[path], copy, partial(report, number), is_live=is_live)
@@ -263,6 +271,7 @@ class Contents:
         Call this before anything creates files in the target. A new file can get the name and inode of a deleted one.
         """
         copies = {}
+        # For each inode in the target, this has the device and the inode of the original that it stands for.
         originals: dict[int, tuple[int, int]] = {}
         for path, status in walk(self._target):
             if not stat.S_ISREG(status.st_mode):
@@ -300,6 +309,8 @@ class Contents:
     def _update_blocks(
         self, path: str, original: int, copy: int, size: int, digests: dict[int, bytes], report: Callable[[], None]
     ) -> None:
+        """Write the blocks that differ to the descriptor `copy`, and verify them. Update `digests` to match."""
+        # Nothing of this copy has been verified yet, so the comparison below must read from the volume, not the cache.
         if not digests:
             flush(copy)
         written = {}

@@ -2,6 +2,16 @@
 
 Each PVC has its own `Migrator`, which alone keeps its data safe: no pod can start with a PVC during its last pass,
 whatever happens to the workload. This module only decides when the pods stop and start.
+
+An *application* is a set of PVCs with the workloads that use them. Each goes through these phases:
+
+1. Check that all its PVCs can be migrated, and that its workloads can be stopped.
+2. Copy the PVCs while the application runs. This is the *first pass*.
+3. Scale the workloads to zero, copy the remaining changes in the *last pass*, and switch the PVCs to the new volumes.
+4. Start the workloads again.
+5. Delete the temporary objects.
+
+If an earlier command has left a workload stopped, the next command begins with phase 3.
 """
 
 import threading
@@ -101,6 +111,7 @@ class Coordinator:
         return Migrator(self._user, self._requests[claim], self._drivers, self._interrupted)
 
     def _migrate(self, application: Application) -> list[CurveError]:
+        """Take one application through its phases, and return the errors of the first phase that fails."""
         if self._interrupted.is_set():
             return []
         claims = application.claims
@@ -116,9 +127,8 @@ class Coordinator:
         for workload in application.workloads:
             with _scaling(workload):
                 self._restart(workload)
-        return _run_all(
-            lambda each: each.run(self._timeout), [each for each in pending if not each.is_done], self._parallel
-        )
+        needing_cleanup = [each for each in pending if not each.is_done]
+        return _run_all(lambda each: each.run(self._timeout), needing_cleanup, self._parallel)
 
     def _check(self, application: Application) -> list[CurveError]:
         """Return the reasons for which an application cannot move, before any of its PVCs has been copied."""
@@ -141,13 +151,15 @@ class Coordinator:
         workloads = [each for each in application.workloads if is_marked(each) or not is_cancelling]
         if workloads and not is_cancelling and not any(map(is_stopped, workloads)):
             self._await_other_pods(workloads, [each.request.name for each in migrators])
-        # The policy may have changed during the first pass.
-        for current in () if is_cancelling else filter(None, map(self._read, workloads)):
-            check_stop(current)
+        if not is_cancelling:
+            # During the first pass, a StatefulSet may have been given the policy to delete its PVCs when scaled down.
+            for current in filter(None, map(self._read, workloads)):
+                check_stop(current)
         whole_copies = threading.Semaphore(self._parallel)
         ended = threading.Event()
 
         def finish(migrator: Migrator) -> None:
+            # After a first pass, little is left to copy, so all such PVCs go at once. The others take turns.
             with nullcontext() if migrator.has_first_pass else whole_copies:
                 migrator.run(self._timeout, Goal.SWITCHED)
 
@@ -169,8 +181,10 @@ class Coordinator:
         finally:
             ended.set()
             guardian.join()
-        for workload in workloads if errors else ():
-            self._report(workload, "remains stopped. Repeat the command, or run it with --cancel instead of --to-class")
+        if errors:
+            message = "remains stopped. Repeat the command, or run it with --cancel instead of --to-class"
+            for workload in workloads:
+                self._report(workload, message)
         return errors
 
     def _await_other_pods(self, workloads: Sequence[Workload], claims: Sequence[str]) -> None:
@@ -210,12 +224,14 @@ class Coordinator:
             self._user.call(lambda kube: kube.delete(Pod, pod.name, pod.namespace, uid=pod.uid))
 
     def _restart(self, workload: Workload) -> None:
+        """Give a stopped workload its replicas again, and then remove the label that has recorded their number."""
         while (current := self._read(workload)) and is_marked(current):
             if patch := plan_restart(current):
                 if self._patch(current, patch):
                     self._report(workload, "starting it again")
                 continue
-            # Server-side apply, which Helm uses, would refuse to change the fields that this command has set.
+            # The command's entry in `managedFields` is removed too. Otherwise server-side apply, which Helm uses, would
+            # refuse to change the fields that this command has set.
             manifest = self._user.get_manifest(type(workload), workload.name) or {}
             managers = manifest.get("metadata", {}).get("managedFields", [])
             others = [each for each in managers if each.get("manager") != _MANAGER]

@@ -98,7 +98,9 @@ def _run_rsync(
     certainly recur. Raises Interrupted if `has_stopped` becomes true.
     """
     command = [*_RSYNC, *options, f"{source}/", f"{target}/"]
-    cause = full = denied = ""
+    first_error = ""
+    space_error = ""
+    lasting_error = ""
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", env={**os.environ, "LC_ALL": "C"}
     ) as process:
@@ -112,20 +114,21 @@ def _run_rsync(
             if not is_live:
                 print(line, end="", flush=True)
             # Keep the first error, unless it is a broken pipe, which only shows that another rsync process failed.
-            if not cause or "Broken pipe" in cause:
-                cause = line.strip()
+            if not first_error or "Broken pipe" in first_error:
+                first_error = line.strip()
             if any(os.strerror(number) in line for number in (errno.ENOSPC, errno.EDQUOT)):
-                full = line.strip()
+                space_error = line.strip()
             # Reading the default ACL of a directory fails with EACCES if a file has just replaced it.
             lasting = (errno.EIO,) if "ACL_TYPE_DEFAULT" in line else (errno.EACCES, errno.EIO)
             if any(os.strerror(number) in line for number in lasting):
-                denied = line.strip()
+                lasting_error = line.strip()
     if has_stopped():
         raise Interrupted
-    if full:
-        raise OSError(errno.ENOSPC, full)
-    if denied or (process.returncode and not (is_live and process.returncode in _RSYNC_INCOMPLETE)):
-        raise CurveError(denied or cause or f"rsync has exited with the status {process.returncode}")
+    if space_error:
+        raise OSError(errno.ENOSPC, space_error)
+    is_status_tolerated = is_live and process.returncode in _RSYNC_INCOMPLETE
+    if lasting_error or (process.returncode and not is_status_tolerated):
+        raise CurveError(lasting_error or first_error or f"rsync has exited with the status {process.returncode}")
 
 
 def verify_metadata(source: Path, target: Path) -> None:
@@ -140,8 +143,9 @@ def verify_metadata(source: Path, target: Path) -> None:
 class TreeCopy:
     """Makes the directory `target` equal to `source`. Its methods raise CurveError or OSError.
 
-    `state` names the file in `target` through which one run tells the next what it has verified. With
-    `trust_versions`, the previous run has outlasted the application, so the files that it found unchanged are not read.
+    `state` names the file in `target` through which one run tells the next what it has verified. `trust_versions` says
+    that the previous run wrote this file after the application had stopped. The files that were unchanged then are not
+    read again.
     """
 
     def __init__(self, source: Path, target: Path, state: str, *, trust_versions: bool = False) -> None:
@@ -244,6 +248,7 @@ class TreeCopy:
         is_live: bool,
         has_stopped: Callable[[], bool] = lambda: False,
     ) -> None:
+        """Run rsync with these options. Raises NoSpace first if the files of the latest listing do not fit."""
         size = sum(each.size for each in self._allocated)
         allocated = sum(self._allocated.values())
         needed = sum(-(-each // _BLOCK) * _BLOCK for each in self._allocated.values())
@@ -251,7 +256,8 @@ class TreeCopy:
         capacity = space.f_blocks * space.f_frsize
         # After a live pass, a copy that fits at all is better than a failure while the application is stopped.
         is_begun = self._is_continued or self._contents.bytes_read
-        if needed > capacity * (1 if is_begun and not is_live else _FULL):
+        usable_share = 1 if is_begun and not is_live else _FULL
+        if needed > capacity * usable_share:
             raise _refuse_size(f"the files need {format_size(needed)}, and it holds {format_size(capacity)}", needed)
         # With --sparse, rsync writes in small pieces, which is slow on a shared file system.
         sparse = ["--sparse"] if size - allocated >= MiB else []

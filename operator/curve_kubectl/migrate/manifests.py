@@ -5,9 +5,11 @@ again, bound to the *destination*: normally the target, but an earlier volume if
 module `plan` chooses these steps.
 
 The pod that copies runs in Curve's namespace, so it reaches the source and the target through two temporary PVCs there.
-For a first pass, the source must stay with the user's PVC. The pod then reads through the *alias*, a second
-PersistentVolume for the same storage. Kubernetes identifies a CSI volume by its handle, so it attaches and stages the
-two as one, as it does for two pods with the same PVC.
+
+The *first pass* copies while the application runs, and the *last pass* after it has stopped. During the first pass, the
+source must stay with the user's PVC. The pod then reads through the *alias*, a second PersistentVolume for the same
+storage. Kubernetes identifies a CSI volume by its handle, so it attaches and stages the two as one, as it does for two
+pods with the same PVC.
 
 A `Request` is what the user has asked for, and its `key` is a hash of the PVC's namespace and name. A `Migration` is
 the stored record of the work, and its `claim` is the original PVC as `summarize_claim` has returned it.

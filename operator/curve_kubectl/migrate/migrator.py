@@ -166,6 +166,7 @@ class Migrator:
     def _take_steps(self, timeout: float, goal: Goal) -> Step:
         seen: set[str] = set()
         # `progressed` is the time of the last new message, and `succeeded` that of the last step without an error.
+        # `acted` is when the present wait began. The longer it lasts, the less often the objects are polled.
         progressed = succeeded = acted = time.monotonic()
         while not self._interrupted.is_set():
             try:
@@ -219,14 +220,15 @@ class Migrator:
         found = find_migration(observed.labelled)
         # The pod of the first pass does not end by itself.
         pod = observed.temporary_pods.get(found.migration.pod) if found and not found.migration.is_in_service else None
-        running = [pod] if pod and phase_of(pod) == "Running" else []
-        if not (users or running):
+        copying_pod = pod if pod and phase_of(pod) == "Running" else None
+        if not (users or copying_pod):
             return False
 
         def has_changed() -> bool:
             if users:
                 return list_users(self._user.list(Pod)) != users
-            return self._curve.get(Pod, running[0].name) != running[0]
+            assert copying_pod is not None
+            return self._curve.get(Pod, copying_pod.name) != copying_pod
 
         deadline = time.monotonic() + _MAX_POLL_SECONDS
         # The next observation reports an error that persists.
@@ -270,6 +272,10 @@ class Migrator:
         return ""
 
     def _ask_nodes(self, found: RecordedMigration) -> list[NodeReport]:
+        """Return a report for each node that can reach the source, with its running pods where they are needed.
+
+        If the status of a node shows whether the source is mounted there, its kubelet normally need not be asked.
+        """
         all_nodes = self._user.list(Node)
         asked = nodes = select_nodes(all_nodes, found.source)
         if classify(found.source, self._read_driver(found.source), all_nodes).is_tracked:
@@ -328,10 +334,13 @@ class Migrator:
             return self._add_report(observed, pod) if pod and not migration.destination else observed
         if not self._is_new_command:
             return observed
-        # No migration is recorded, so read what `checks` needs to decide whether one may begin. That includes unclaimed
-        # volumes, because Kubernetes would bind one of those instead of provisioning a new one.
+        return self._add_preconditions(observed, claim)
+
+    def _add_preconditions(self, observed: Observed, claim: PersistentVolumeClaim | None) -> Observed:
+        """Return `observed` with what `checks` needs to decide whether a migration of the PVC may begin."""
+        # Unclaimed volumes matter, because Kubernetes would bind one of those instead of provisioning a new one.
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
-        observed = replace(observed, volumes=unclaimed | volumes)
+        observed = replace(observed, volumes={**unclaimed, **observed.volumes})
         if volume := observed.volume_of(claim):
             observed = replace(
                 observed,

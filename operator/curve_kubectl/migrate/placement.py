@@ -53,27 +53,47 @@ def place(claims: Sequence[str], objects: NamespaceObjects, local: LocalClass) -
     nodes = {name: _find_present_node(name, objects, local) for name in objects.claim_names}
     for workload in objects.workloads:
         replicas = {name: find_replica(workload, name) for name in objects.claim_names}
+        # These are the workload's PVCs, each with the ordinal of its pod, or with "" if all pods share it.
         members = {name: replica for name, replica in replicas.items() if replica is not None}
         moving = [name for name in claims if name in members]
         for name in moving:
-            # Only the user knows which node has the data of such a volume, and the copy must run there.
-            if not nodes[name] and not ((volume := objects.volume_of(name)) and lacks_node(volume, local.nodes)):
+            if nodes[name]:
+                continue
+            # If the old volume is a host path that is not tied to one node, only the user knows which node has the
+            # data. The copy must run there, so no node is chosen.
+            volume = objects.volume_of(name)
+            if volume is None or not lacks_node(volume, local.nodes):
                 nodes[name] = _choose_node(name, workload, members, nodes, objects, local)
-        # A replica on replicated storage can still move away from the node.
-        bound = [name for name in members if name in moving or _is_of_class(name, objects, local)]
-        for name in (each for each in moving if nodes[each] and not _is_of_class(each, objects, local)):
-            others = (each for each in bound if members[each] and members[name] not in ("", members[each]))
-            if other := next((each for each in others if nodes[each] == nodes[name]), None):
+        _check_replicas_apart(moving, members, nodes, objects, local)
+    return {name: nodes.get(name, "") for name in claims}
+
+
+def _check_replicas_apart(
+    moving: Sequence[str],
+    members: Mapping[str, str],
+    nodes: Mapping[str, str],
+    objects: NamespaceObjects,
+    local: LocalClass,
+) -> None:
+    """Raise FailedPrecondition if a PVC in `moving` would get its volume on the node of another replica's local one."""
+    # Only these PVCs tie their pods to a node. A replica on replicated storage can still move away.
+    pinned = [name for name in members if name in moving or _is_of_class(name, objects, local)]
+    for name in moving:
+        if not nodes[name] or _is_of_class(name, objects, local):
+            continue
+        for other in pinned:
+            is_other_replica = members[name] and members[other] and members[name] != members[other]
+            if is_other_replica and nodes[other] == nodes[name]:
                 raise FailedPrecondition(
                     f"cannot give the PVCs {name} and {other} local volumes, because both would be on the node "
                     f"{nodes[name]}",
                     todo="Move their pods to different nodes, for example with podAntiAffinity. To accept one node, "
                     "migrate each PVC by itself with --node",
                 )
-    return {name: nodes.get(name, "") for name in claims}
 
 
 def _is_of_class(name: str, objects: NamespaceObjects, local: LocalClass) -> bool:
+    """Return whether a PVC already has a volume of the local class, or an unfinished migration to that class."""
     volume = objects.volume_of(name)
     recorded = objects.migrations.get(name)
     return local.name in (volume and class_of(volume), recorded and recorded.to_class)

@@ -6,8 +6,10 @@ PVC's old PersistentVolume, has confirmed that nothing there can write to it, or
 
 If Kubernetes attaches the source, a node's status lists it as in use until it is unmounted everywhere on the node. The
 next pod then gets a new mount, and not one that may have lost its device. Kubernetes does not track other volumes, such
-as NFS exports or directories, so the kubelets are asked which pods they run. So is the kubelet of the first pass,
-which must not end before the application has.
+as NFS exports or directories, so the kubelets are asked which pods they run.
+
+The *first pass* is the pod that copies while the application runs. It must not end before the application has, and it
+keeps the source in use on its node. The kubelet of that node is therefore asked even about an attached source.
 
 No list of the application's nodes is kept, because a pod can be deleted before a command has seen it.
 """
@@ -37,6 +39,7 @@ def await_release(request: Request, observed: Observed, source: PersistentVolume
         return Step("ask nodes", f"asking the nodes whether they use pv/{source.name}")
     users = [each for each in observed.pods if request.name in each.claim_names]
     readers = [each for each in observed.temporary_pods.values() if migration.alias_claim in each.claim_names]
+    # While the PVC still has the source, these pods explain why their nodes report it as in use.
     expected = {each.spec.node_name for each in (*users, *readers)} if migration.is_in_service else set()
     volume = f"kubernetes.io/csi/{source.driver}^{source.handle}"
     for report in observed.nodes:

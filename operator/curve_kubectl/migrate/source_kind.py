@@ -2,6 +2,9 @@
 
 Each shortcut is taken only for the kinds of volumes for which it is known to be safe. Any other kind gets no first
 pass, must be released by every kubelet, and is never mounted by a temporary pod while the application can start.
+
+The *first pass* is a copy while the application still runs. Its pod reads through an *alias*, a second PersistentVolume
+for the same storage.
 """
 
 from collections.abc import Sequence
@@ -82,7 +85,8 @@ def _is_safe_on_several_nodes(source: PersistentVolume, driver: CSIDriver | None
 
 def _can_have_alias(spec: VolumeSpec) -> bool:
     """Return whether a second pod on the node can mount the storage through a second PersistentVolume."""
-    # The kubelet maps a raw device under the name of its PersistentVolume, and a first pass would not shorten its stop.
+    # The kubelet maps a raw device under the name of its PersistentVolume. A first pass would not shorten the
+    # application's stop either, because the last pass always reads the whole device.
     if spec.volume_mode == "Block" or "ReadWriteOncePod" in spec.access_modes:
         return False
     # The kubelet would mount a device once for each PersistentVolume, and refuse to unmount either.

@@ -4,10 +4,14 @@ The pod copies the *source*, which is the PVC's old PersistentVolume, to a new o
 namespace, and reaches the two volumes through temporary PVCs. The stage ends when the migration's record on the source
 names the *destination*, which is the volume that the PVC will have.
 
-While the PVC is *in service*, its pods run, and a pod makes a first pass if the source allows that. The source is taken
-away from the PVC when they have stopped, and that pod is deleted. Its mount may have lost its device at any time, and
-would then show old files without an error. A new pod therefore makes the last pass, once the nodes have released the
-source. The first pod leaves it a file on the target that says what has been verified.
+1. While the PVC is *in service*, it still has the source, and the application's pods run. If the source allows it, a
+   pod already copies the data. This is the *first pass*.
+2. When the application's pods have stopped, the source is taken away from the PVC, and the pod of the first pass is
+   deleted. It leaves a file on the target that says what it has verified.
+3. When no node uses the source any more, a new pod makes the *last pass*. The old pod cannot do that, because its mount
+   may have lost its device at any time, and would then show old files without an error.
+
+The *binding pod*, or *idle pod*, copies nothing. It makes a class with WaitForFirstConsumer provision the target.
 """
 
 from msgspec.structs import replace
@@ -85,7 +89,7 @@ def _plan_in_service(
     until_ready: bool,
 ) -> Step:
     """Return the next step while the PVC still has the source, and finally the one that takes the source away."""
-    # Only its PVC keeps such a volume, and with it the record, from disappearing.
+    # A deleted PersistentVolume lasts only while it is bound. Taking it from the PVC would remove it with the record.
     if source.is_deleting:
         raise FailedPrecondition(
             f"cannot continue the migration, because pv/{source.name} is being deleted",
@@ -101,14 +105,15 @@ def _plan_in_service(
     users = checks.find_users(request, observed)
     if not users and not until_ready:
         pod = observed.temporary_pods.get(migration.pod)
-        # A pod that reports has deleted the state of an earlier one, which may have missed changes.
+        # The last pass trusts the file on the target only if its writer has watched the application stop. An earlier
+        # pod's file may have missed changes, but the present pod deletes that file before it logs its first report.
         is_watching = pod is not None and phase_of(pod) == "Running" and not pod.is_deleting and observed.pod_report
         # A pod that was deleted by force may still write, and the first pass must outlast that too.
         if is_watching and (step := release.await_release(request, observed, source, migration)):
             return step
         return take_source(request, source, replace(migration, has_watched_stop=bool(is_watching)))
     message = f"waiting until these pods have been stopped and deleted: {names.abbreviate(users)}"
-    # The pods of a CronJob get new names for ever.
+    # Only a new number of pods counts as progress, because a CronJob creates pods with new names for ever.
     waiting = Step("wait", message, milestone=f"{len(users)} pods")
     # It is too late to begin a first pass. One that is running must outlast these pods, to see their last changes.
     if not until_ready and all(each.is_deleting for each in observed.pods if each.name in users):
@@ -189,7 +194,7 @@ def _run_copy(
     if pod.metadata.annotations.get(MIGRATION_TARGET_KEY) != target.name:
         return delete_object(pod, "repeating the copy, because the new volume has been replaced")
     if phase_of(pod) == "Failed":
-        # The PVC keeps its request, so that its manifests stay valid.
+        # Only the volume grows. The PVC keeps its requested size, so that the user's manifests stay valid.
         if observed.pod_report.startswith(TOO_SMALL_REPORT) and not (migration.size or migration.is_enlarged):
             message = "starting again with a larger volume, because the file system needs space of its own"
             return write_record(source, replace(migration, is_enlarged=True), message)

@@ -3,6 +3,9 @@
 A migration copies the *source*, a PVC's present PersistentVolume, to a new one, the *target*. A pod in Curve's
 namespace does that through two temporary PVCs. The PVC is then created again on the *destination*, which is the target
 unless the user goes back or cancels. The source is retained as an *old volume*. See `plan` for the steps.
+
+The *first pass* copies while the application runs, and reads through the *alias*, a second PersistentVolume for the
+source's storage. The *last pass* completes the copy after the application has stopped.
 """
 
 import hashlib
