@@ -1,7 +1,8 @@
 """The *record* of a PVC, from which it is created again after a restore, a migration or a failover. No I/O.
 
 A PVC belongs to the tool that has deployed it, such as Helm. That tool can keep managing the new PVC only if it has
-the same labels, adoption annotations and requested size. The size of the volume will not do, because it is rounded up.
+the same labels, the same requested size, and the *adoption annotations* by which Helm and CloudNativePG recognize their
+objects. The size of the volume cannot stand in for the requested one, because it is rounded up.
 
 Records are stored with backups, with volumes in the trash, and at a standby site. Others may be able to write there,
 and an administrator's credentials create the PVC. `parse` therefore keeps only a fixed set of validated fields.

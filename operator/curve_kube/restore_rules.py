@@ -1,7 +1,10 @@
 """The rules by which `kubectl curve restore` and the PVCs that restore themselves choose a source. No I/O.
 
-Times are in milliseconds since 1970. A *manual* backup is one that `curve backup create` has made. Unlike that of a
-VolumeSnapshot, it has neither the record of its PVC nor the UID of the namespace.
+A *source* holds the data that a PVC had at some time. It is a backup, a snapshot or a former volume of the PVC. Times
+are in milliseconds since 1970.
+
+A *manual* backup is one that `curve backup create` has made. Unlike the backup of a VolumeSnapshot, it stores neither
+the manifest of its PVC nor the UID of the namespace. An *orphan* is a volume that has lost its PersistentVolume.
 """
 
 from collections.abc import Mapping
@@ -73,14 +76,17 @@ def describe_orphan(name: str, handle: str, size: int) -> str:
 
 
 class NamespaceHistory:
-    """The namespaces that have had one name, judging by their sources. An earlier one may have had another tenant."""
+    """Tells apart the namespaces that have had the same name, by the UIDs that their sources record.
+
+    A namespace may have been deleted and created again for another tenant, who must not get the earlier tenant's data.
+    """
 
     def __init__(self) -> None:
         self._spans: dict[str, tuple[Recency, Recency]] = {}
         """The oldest and the newest source for each UID."""
 
     def add(self, uid: str, source: Recency) -> None:
-        """Note a source. One whose namespace's UID is unknown, and so "", tells nothing."""
+        """Note a source of the namespace with this UID. It is ignored if the UID is "", which means unknown."""
         if uid:
             oldest, newest = self._spans.get(uid, (source, source))
             self._spans[uid] = min(oldest, source), max(newest, source)

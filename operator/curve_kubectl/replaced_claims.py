@@ -1,6 +1,9 @@
 """Keep the record of a PVC from its deletion by `--replace` until its replacement exists.
 
-A command that is repeated after an interruption in between would otherwise know only the older record of the source.
+`kubectl curve restore --replace` deletes a PVC, and creates it again from its *record*, the reusable part of its
+manifest. If the command is interrupted in between, the next one needs that record. It would otherwise know only the
+older one that was stored with the backup or other source.
+
 Each record is an annotation of a Lease in Curve's namespace, where no tenant can write it. A PersistentVolume could
 not hold it, because the PVC may have none. `kubectl` is a client for Curve's namespace.
 """

@@ -144,9 +144,10 @@ def choose_survivor(status: ClusterStatus, lost: Collection[str]) -> str:
         )
     survivors = [name for name in status.etcd_outage.survivors if name in remaining]
     # A majority that is running forms a quorum by itself.
-    if not 0 < 2 * len(survivors) <= len(voters):
+    if not survivors or 2 * len(survivors) > len(voters):
         return ""
-    # A member with a PersistentVolumeClaim has no node that could be named.
+    # These nodes have a member that is down, but the user has not named them as lost. If their return would restore the
+    # quorum, no restart is justified. A member with a PersistentVolumeClaim has no node that could be named.
     awaited = [each.node for each in voters if each.node and each.name in remaining and each.name not in survivors]
     if lost and 2 * (len(survivors) + len(awaited)) > len(voters):
         raise FailedPrecondition(

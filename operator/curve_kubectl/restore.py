@@ -1,5 +1,8 @@
 """`kubectl curve restore`: create the PVCs of a namespace again, each from its newest source.
 
+A *source* holds the data that a PVC had at some time. A snapshot or a backup is *copied* into a new volume, through a
+temporary VolumeSnapshot, the *helper*. A retained volume or one in the trash is bound to the PVC again instead.
+
 `restore_search` finds the sources, `restore_sources` chooses among them, and `restore_steps` makes the changes. `run`
 shows the order. The command continues when it is repeated after an interruption: a PVC's data source or volume shows
 whether an earlier command has created it, and from which source. Its only state of its own is the record of a PVC
@@ -150,6 +153,10 @@ class Restore:
         return self.existing is not None and self.existing.spec.volume_name == self.source.volume != ""
 
 
+_RestoresByClaim = dict[tuple[str, str], Restore]
+"""Restores by the namespace and the name that the PVC has in its source."""
+
+
 def _warn(warnings: Sequence[str]) -> None:
     for each in warnings:
         say(f"warning: {each}", err=True)
@@ -171,41 +178,11 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
     _warn(found.warnings)
     # A volume that was replaced is newer than its replacement, so a repeated command would otherwise return to it.
     usable = [each for each in found.sources if not each.is_replaced or each.reference in request.sources]
-    by_namespace: dict[str, list[Source]] = defaultdict(list)
-    for each in filter(request.admits, usable):
-        by_namespace[each.namespace].append(each)
-    restores: dict[tuple[str, str], Restore] = {}
-    for namespace, candidates in by_namespace.items():
-        chosen, warnings = restore_sources.choose(candidates, datetime.now(UTC))
-        _warn(warnings)
-        # A namespace may have been deleted and created again for another tenant. To notice that, `_check_tenant` needs
-        # all sources under this namespace's name, even those that the request excludes.
-        related = [each for each in usable if (each.namespace, each.cluster) == (namespace, candidates[0].cluster)]
-        live_uid = find_uid(namespace)
-        for each in chosen:
-            history = [other for other in candidates if other.name == each.name]
-            restore = restores[namespace, each.name] = Restore(each, request.to or namespace, history)
-            if _find_origin(found, request, restore) is None:
-                _check_tenant(restore, related, live_uid, is_named=bool(request.names))
-    # A volume is no longer in the trash once it has been recovered. Older sources must not take its place.
-    for origin in filter(request.admits, found.origins):
-        other = restores.get((origin.namespace, origin.name))
-        if request.to in ("", origin.namespace) and (other is None or _find_origin(found, request, other)):
-            restores[origin.namespace, origin.name] = Restore(origin, origin.namespace)
-    # The PersistentVolume of a purged volume would still bind to the PVC, which would then look restored.
-    for each in filter(request.admits, found.purged):
-        if request.to in ("", each.namespace):
-            restore = restores[each.namespace, each.name] = Restore(each, each.namespace)
-            restore.fail(
-                f"its volume has been purged from the trash. To use an older source, delete pv/{each.id} and any PVC "
-                "that is bound to it, and repeat the command"
-            )
-    for each in _list_blocking_orphans(found, request, restores):
-        restore = restores[each.namespace, each.name] = Restore(each, request.to or each.namespace)
-        restore.fail(
-            f"the volume {each.id} has no PersistentVolume. {restore_rules.BIND_ORPHAN}. To do without its data, run "
-            "`kubectl curve restore` with --at, or with only a kind of source, as in --from backup"
-        )
+    restores = _choose_newest(found, usable, request, find_uid)
+    # Each of the next three steps overrides the earlier choices for some PVCs.
+    _keep_recovered_volumes(found, request, restores)
+    _fail_purged_volumes(found, request, restores)
+    _fail_orphaned_volumes(found, request, restores)
     for each in filter(request.admits, found.sources):
         other = restores.get((each.namespace, each.name))
         if each not in usable and (other is None or other.source.taken <= each.taken):
@@ -218,6 +195,64 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
             todo="See what there is: kubectl curve restore --all-namespaces --list",
         )
     return [restore for _, restore in sorted(restores.items())]
+
+
+def _choose_newest(
+    found: Findings, usable: Sequence[Source], request: Request, find_uid: Callable[[str], str]
+) -> _RestoresByClaim:
+    """Return a restore of each PVC from the newest of its `usable` sources that the request admits."""
+    by_namespace: dict[str, list[Source]] = defaultdict(list)
+    for each in filter(request.admits, usable):
+        by_namespace[each.namespace].append(each)
+    restores: _RestoresByClaim = {}
+    for namespace, candidates in by_namespace.items():
+        chosen, warnings = restore_sources.choose(candidates, datetime.now(UTC))
+        _warn(warnings)
+        # A namespace may have been deleted and created again for another tenant. To notice that, `_check_tenant` needs
+        # all sources under this namespace's name, even those that the request excludes.
+        related = [each for each in usable if (each.namespace, each.cluster) == (namespace, candidates[0].cluster)]
+        live_uid = find_uid(namespace)
+        for each in chosen:
+            history = [other for other in candidates if other.name == each.name]
+            restore = restores[namespace, each.name] = Restore(each, request.to or namespace, history)
+            if _find_origin(found, request, restore) is None:
+                _check_tenant(restore, related, live_uid, is_named=bool(request.names))
+    return restores
+
+
+def _keep_recovered_volumes(found: Findings, request: Request, restores: _RestoresByClaim) -> None:
+    """Choose the volumes that earlier commands have already given back to their PVCs, unless a source is newer.
+
+    Such a volume is no longer among the sources, because it is in use again. Older sources must not take its place.
+    """
+    for origin in filter(request.admits, found.origins):
+        other = restores.get((origin.namespace, origin.name))
+        if request.to in ("", origin.namespace) and (other is None or _find_origin(found, request, other)):
+            restores[origin.namespace, origin.name] = Restore(origin, origin.namespace)
+
+
+def _fail_purged_volumes(found: Findings, request: Request, restores: _RestoresByClaim) -> None:
+    """Fail the PVCs whose volumes were purged from the trash after an earlier command had begun to recover them.
+
+    The PersistentVolume from that attempt would still bind to the PVC, which would then look restored.
+    """
+    for each in filter(request.admits, found.purged):
+        if request.to in ("", each.namespace):
+            restore = restores[each.namespace, each.name] = Restore(each, each.namespace)
+            restore.fail(
+                f"its volume has been purged from the trash. To use an older source, delete pv/{each.id} and any PVC "
+                "that is bound to it, and repeat the command"
+            )
+
+
+def _fail_orphaned_volumes(found: Findings, request: Request, restores: _RestoresByClaim) -> None:
+    """Fail the PVCs whose newest data may be in an *orphan*, a volume that has lost its PersistentVolume."""
+    for each in _list_blocking_orphans(found, request, restores):
+        restore = restores[each.namespace, each.name] = Restore(each, request.to or each.namespace)
+        restore.fail(
+            f"the volume {each.id} has no PersistentVolume. {restore_rules.BIND_ORPHAN}. To do without its data, run "
+            "`kubectl curve restore` with --at, or with only a kind of source, as in --from backup"
+        )
 
 
 def _list_blocking_orphans(found: Findings, request: Request, chosen: Collection[tuple[str, str]]) -> list[Source]:
@@ -474,6 +509,7 @@ def _start(kubectl: Kubectl, curve: Curve, restore: Restore) -> None:
     user = kubectl.in_namespace(restore.namespace)
     source = restore.source
     replaced = restore.existing if restore.is_replacing else None
+    # An interrupted command has created the PVC already, but its volume is still in the trash.
     if restore.existing and replaced is None:
         restore_steps.take_back_volume(user, curve, source)
         return
@@ -484,7 +520,7 @@ def _start(kubectl: Kubectl, curve: Curve, restore: Restore) -> None:
     restore_steps.check_admission(user, manifest, replaced)
     if replaced and restore.replaced_record:
         replaced_claims.save(kubectl, restore.replaced_record)
-    # A PVC without a volume would bind to the reserved one just before its deletion.
+    # An old PVC without a volume is deleted first. Otherwise it would bind to the volume that is reserved below.
     if replaced and not replaced.spec.volume_name:
         restore_steps.set_aside(user, replaced)
     # The source comes before the PVC, so that the PVC never exists without it.
@@ -635,7 +671,8 @@ def count_unfinished(restores: Sequence[Restore], request: Request, *, dry_run: 
     """Return how many PVCs do not have the data that the user has asked for."""
     if dry_run:
         return sum(each.result == "failed" for each in restores)
-    # The healthy PVCs of a namespace are no failure, unlike the empty ones that a deployment tool has created.
+    # An existing PVC that still has its original volume is no failure, unless the user has named it. One with another
+    # volume is, because a deployment tool may have created it again, empty.
     left = [each for each in restores if each.result == "exists" and (request.names or not each.is_source_in_use)]
     return len(left) + sum(each.result in ("failed", "pending") for each in restores)
 

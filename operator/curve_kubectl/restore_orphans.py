@@ -43,9 +43,12 @@ def find(
     known: Collection[str],
     owners: Mapping[str, str],
 ) -> list[tuple[str, LiveVolume]]:
-    """Return the orphans of a namespace, or of all for "", each after its PVC as NAMESPACE/NAME. Raises CurveError.
+    """Return the orphans of a namespace, or of all for "", as pairs of a PVC's NAMESPACE/NAME and its volume.
+
+    Raises CurveError.
 
     Args:
+        drivers: For each of Curve's CSI drivers, whether it is the file system driver.
         known: The CSI IDs that were found in the trash or in a PersistentVolume.
         owners: The PVC that snapshots and backups record for the name or the CSI ID of a volume. The driver clears the
             labels of a volume that loses its PVC.
@@ -59,7 +62,8 @@ def find(
     ]
     if not candidates:
         return []
-    # A new volume first has an unbound PVC and then a PersistentVolume. In this order, one of them is seen.
+    # A volume that is being provisioned is no orphan. It first has only an unbound PVC, and then a PersistentVolume.
+    # The PVCs are listed before the PersistentVolumes, so that at least one of the two is seen.
     unbound = [each for each in kubectl.list_optional(PersistentVolumeClaim, "") if not each.spec.volume_name]
     provisioning = {f"pvc-{each.uid}" for each in unbound}
     handles = {each.handle for each in kubectl.list(PersistentVolume) if each.driver in drivers}
@@ -69,7 +73,9 @@ def find(
 
 
 def _list_live(curve: Curve, drivers: Mapping[str, bool], cluster: str) -> Iterator[LiveVolume]:
-    for row in curve("volume", "list", "--recursive") if False in drivers.values() else ():
+    has_block_driver = False in drivers.values()
+    has_shared_driver = True in drivers.values()
+    for row in curve("volume", "list", "--recursive") if has_block_driver else ():
         # The volume of a standby site gets its PersistentVolume from a promotion.
         if row["directory"] or row["status"] == "deleting" or (row["holder"] or {}).get("kind") == "replication":
             continue
@@ -78,7 +84,7 @@ def _list_live(curve: Curve, drivers: Mapping[str, bool], cluster: str) -> Itera
         # A copy gets its labels while it still has a temporary path.
         name = (claim and row["labels"].get(claims.PERSISTENT_VOLUME_LABEL)) or row["path"].rpartition("/")[2]
         yield LiveVolume(name, handle, row["size"], shared=False, claim=claim)
-    for filesystem in curve("fs", "list") if True in drivers.values() else ():
+    for filesystem in curve("fs", "list") if has_shared_driver else ():
         name = filesystem["name"]
         if filesystem["status"] == "ready" and recorded_volume.FILESYSTEM.fullmatch(name):
             for row in curve("fs", "usage", operand(name))["directories"]:

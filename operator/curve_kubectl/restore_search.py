@@ -1,7 +1,10 @@
 """Find all sources from which the PVCs of a namespace can be restored.
 
-A place that cannot be read fails the search, because it may have the newest data. `curve(...)` runs a `curve` command
-and returns its JSON output. `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
+A *source* is a volume in the trash, a retained PersistentVolume, a snapshot or a backup. If one of these kinds cannot
+be listed, the search fails, because that kind may have the newest data.
+
+`curve(...)` runs a `curve` command and returns its JSON output. `drivers` tells for each of Curve's CSI drivers whether
+it is the file system driver.
 """
 
 import time
@@ -37,7 +40,7 @@ class Findings:
 
     Attributes:
         sources: Oldest first.
-        origins: The former sources that earlier commands have bound to the present PVCs.
+        origins: The retained or deleted volumes that earlier restores have bound to the present PVCs again.
         purged: The volumes that were purged from the trash after an earlier command had failed to take them out.
         orphans: The volumes that have no PersistentVolume; see `restore_orphans`.
     """
@@ -180,9 +183,10 @@ def _is_being_released(volume: PersistentVolume, claim_uids: Collection[str]) ->
 
 
 def _add_volume(found: Findings, source: Source, volume: PersistentVolume, claim_uids: Collection[str]) -> None:
+    """Add a PersistentVolume to the sources if it has lost its PVC, or to the origins if a restore has bound it."""
     uid = claim_ref_of(volume).uid
     is_taken_back = ORIGIN_ANNOTATION in volume.metadata.annotations
-    # `kubectl curve migrate --back-to` returns to the old volumes of a migration.
+    # The old volumes of a migration are no sources. `kubectl curve migrate --back-to` returns to those.
     if MIGRATION_KEY in volume.metadata.labels:
         return
     if uid in claim_uids:
@@ -202,9 +206,11 @@ def _add_orphan(found: Findings, claim: str, volume: restore_orphans.LiveVolume)
 
 
 def _add_trash(found: Findings, curve: Curve, drivers: Mapping[str, bool], namespace: str) -> None:
-    if False in drivers.values():
+    has_block_driver = False in drivers.values()
+    has_shared_driver = True in drivers.values()
+    if has_block_driver:
         found.add(*restore_sources.parse_trash(curve("volume", "list", "--deleted"), "", drivers, namespace))
-    for filesystem in curve("fs", "list") if True in drivers.values() else ():
+    for filesystem in curve("fs", "list") if has_shared_driver else ():
         name = filesystem["name"]
         if filesystem["status"] == "ready" and recorded_volume.FILESYSTEM.fullmatch(name):
             rows = curve("fs", "trash", "list", operand(name), "--quota-directories")

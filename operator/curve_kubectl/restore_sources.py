@@ -138,7 +138,8 @@ def sort(sources: Iterable[Source], now: datetime) -> tuple[list[Source], list[s
     def second_of(source: Source) -> Recency:
         return Recency.of(source.taken_ms // 1000 * 1000, now_ms)
 
-    # Kubernetes records the release of a volume in whole seconds. It has all that was copied from it in that second.
+    # Kubernetes records the release of a volume in whole seconds. Within one second, the volume sorts as the newest,
+    # because it has everything that its snapshots and backups have.
     ordered = sorted(sources, key=lambda each: (second_of(each), not each.is_copied, each.taken))
     future = [each for each in ordered if not second_of(each).is_plausible]
     return ordered, [f"the {each.kind} of {each} is dated in the future, and counts as the oldest" for each in future]
@@ -297,9 +298,11 @@ def _guess_record(namespace: str, name: str, *, shared: bool, volume_mode: str =
 
 
 def complete_backups(backups: Sequence[Source], others: Sequence[Source], now: datetime) -> list[Source]:
-    """Return the backups, with the PVC's record and the namespace's UID for each manual one if other sources tell them.
+    """Return the backups, after filling in what the manual ones lack from the other sources of their PVCs.
 
-    They are preferably taken from a source of the same volume. Otherwise, the backup's time may show its namespace.
+    A *manual* backup, made by `curve backup create`, stores neither the record of its PVC nor the UID of its namespace.
+    Both are taken from the newest source of the same volume. Without one, the backup's time may show that it belongs
+    to the latest namespace of that name. The record is then taken from the PVC's newest source in that namespace.
     """
     now_ms = to_milliseconds(now)
     histories: dict[tuple[str, str], NamespaceHistory] = defaultdict(NamespaceHistory)
@@ -315,11 +318,12 @@ def complete_backups(backups: Sequence[Source], others: Sequence[Source], now: d
         history = histories[backup.cluster, backup.namespace]
         uid = history.latest_uid if history.is_of_latest(Recency.of(backup.taken_ms, now_ms)) else ""
         same_name = recorded[backup.cluster, backup.namespace, backup.name, backup.shared]
-        same = [each for each in same_name if each.volume == backup.volume]
-        same = same or [each for each in same_name if each.namespace_uid == uid != ""]
-        if not same:
+        related = [each for each in same_name if each.volume == backup.volume]
+        if not related and uid:
+            related = [each for each in same_name if each.namespace_uid == uid]
+        if not related:
             return replace(backup, namespace_uid=uid)
-        return replace(backup, claim=same[-1].claim, namespace_uid=same[-1].namespace_uid)
+        return replace(backup, claim=related[-1].claim, namespace_uid=related[-1].namespace_uid)
 
     return list(map(complete, backups))
 

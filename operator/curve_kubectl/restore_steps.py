@@ -80,7 +80,8 @@ def data_source_of(claim: PersistentVolumeClaim) -> str:
 def take_back_volume(user: Kubectl, curve: Curve, source: Source) -> None:
     """Reserve the volume of a source for its PVC, and take it out of the trash if it is there.
 
-    The PersistentVolume comes first, because a later command could not find a volume that has neither.
+    The PersistentVolume is created first. After an interruption, the next command could not restore a volume that is
+    no longer in the trash and has no PersistentVolume yet.
     """
     origin = {ORIGIN_ANNOTATION: f"{source.kind} {format_time(source.taken)}"}
     volume = user.get(PersistentVolume, source.id)
@@ -102,7 +103,7 @@ def take_back_volume(user: Kubectl, curve: Curve, source: Source) -> None:
             f"pv/{source.id} has been deleted, or is now another volume", todo="Repeat the command"
         )
     elif not _is_bound_here(user, volume, source):
-        # While it exists, the provisioner may repeat its request to delete the volume.
+        # While a PersistentVolume is being reclaimed, the provisioner may repeat its request to delete the volume.
         if is_being_reclaimed(volume) or volume.status.phase == "Bound":
             raise FailedPrecondition(
                 f"its newest data is in pv/{volume.name}, which is still being released or is in use",
