@@ -114,6 +114,7 @@ def assign_schedules(claims: Sequence[tuple[Claim, Mapping[str, str]]], candidat
 
 
 def _rank(candidate: Candidate) -> tuple[bool, bool, bool, float, str]:
+    """Return the sort key that prefers, in this order: not suspended, not a default, not failing, latest run."""
     schedule = candidate.schedule
     return schedule.suspended, candidate.is_default, bool(schedule.error), -schedule.last_run, schedule.name
 

@@ -52,7 +52,9 @@ async def fetch_status(
 ) -> EtcdView:
     """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field.
 
-    `is_forced` says that the only member is being restarted as a cluster of its own, which has another port.
+    `is_forced` says that etcd has lost its majority, and that the one member in `members` is being restarted with
+    `--force-new-cluster` (see `etcd.rescue`). It then listens on FORCED_PORT, and the result's `is_marked` says whether
+    `_mark_rolled_back` has been completed.
     """
     hosts = {name: pod.status.pod_ip for name in members for pod in observed.pods_of(name)}
     port = FORCED_PORT if is_forced else settings.etcd.client_port
@@ -92,7 +94,10 @@ async def _list_leases(channel: aio.Channel) -> list[int]:
 
 
 async def _mark_rolled_back(settings: ClusterSettings, channel: aio.Channel) -> None:
-    """End every leadership term, and ask the next MDS leader to restore the metadata from the disks."""
+    """Record that etcd may have lost acknowledged changes, because it was restarted from a single member.
+
+    The key makes the next MDS leader restore the metadata from the disks. Revoking the leases deposes all leaders.
+    """
     await rpc.KVStub(channel).Put(rpc.PutRequest(key=_rolled_back_key(settings)), timeout=CHANGE_TIMEOUT)
     for lease in await _list_leases(channel):
         try:

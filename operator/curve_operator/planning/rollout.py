@@ -193,6 +193,7 @@ class _Rollout:
         domains: dict[str, list[Manifest]] = {}
         for manifest in running:
             domains.setdefault(_failure_domain(manifest), []).append(manifest)
+        # These domains still have to restart, and are not passed over.
         due = []
         is_finished = True
         for members in domains.values():
@@ -212,8 +213,10 @@ class _Rollout:
         self.plan.updating = True
         # A daemon that has not recovered from its last restart skips the queue, because newer settings may be the fix.
         unrecovered = self.independence.unrecovered if self.independence else {}
-        chosen = [each for members in due for each in members if _name(each) in unrecovered] or ([] if gate else due[0])
-        # What refuses one domain's pods would refuse those of the next, so that one does not get its turn instead.
+        chosen = [each for members in due for each in members if _name(each) in unrecovered]
+        if not chosen and not gate:
+            chosen = due[0]
+        # After a refusal, the next domain does not get the turn instead, because its pods would be refused too.
         if refusal := next(filter(None, (self.scheduler.refusals.get(_name(each)) for each in chosen)), None):
             self._report(refusal)
         elif not chosen:

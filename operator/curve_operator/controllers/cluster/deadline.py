@@ -1,5 +1,9 @@
 """Limit how long a phase of the replacement of leaked credentials waits, and plan its end at the deadline.
 
+The replacement (see `replacement`) has four phases with deadlines. RENAMING moves the Secrets to new names,
+DISTRIBUTING adds new keys, SWITCHING signs with them, and REVOKING removes the old ones. A pod *confirms* a phase by
+reporting that it has loaded the keys of that phase.
+
 Until its deadline, a phase keeps the cluster available: daemons restart one failure domain at a time while the others
 are healthy, and the keys change only when all pods have confirmed. An intruder can prevent both, with the stolen
 credentials or by flooding a port. After the deadline, the operator therefore relies only on the API server and the

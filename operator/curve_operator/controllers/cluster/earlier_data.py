@@ -153,6 +153,7 @@ def _decide(
     # Data that is to be erased remains only after an error.
     if undecided := {cluster: places for cluster, places in found.items() if cluster not in choice.erase}:
         options = [f"to `erase: [{', '.join(sorted({*found, *choice.erase}))}]`, which destroys that data"]
+        # Data whose cluster ID cannot be read has a substitute ID, `unknown-HASH`. It is not offered for adoption.
         if identified := [each for each in sorted(undecided) if not each.startswith("unknown-")]:
             options.insert(0, f"to `adopt: {' or '.join(identified)}`, which needs the same disks in spec")
         message = (
@@ -191,7 +192,8 @@ def _decide_adoption(
 ) -> ConditionUpdate:
     """Return the condition of a cluster that is to adopt data that has been found. It is True if that cannot work."""
     adopted = settings.earlier_data.adopt
-    # An annotation can name other etcd members than the initial ones, which `used` has.
+    # `started` has the places on which the new daemons will start. `used` has the directories of the initial etcd
+    # members, but those do not start if an annotation names other members to adopt.
     started = {place for place in used if not (settings.etcd.adopted_members and _is_etcd(place))}
     # Data without a readable ID may be the adopted cluster's, which then repairs or rejects it.
     others = {

@@ -4,8 +4,9 @@ A *default schedule* is a CurveSnapshotSchedule that the operator creates for a 
 comes from the cluster's `spec.backup.defaultSchedule`. It has no selector, because each round works out which PVCs it
 covers: those that have not opted out, and that no other schedule backs up.
 
-An annotation of a VolumeSnapshotClass says whose default schedules use it. That class and its *companion* tell which
-CSI drivers, and thus which PVCs, belong to the cluster.
+An annotation of a VolumeSnapshotClass names the cluster whose default schedules use that class. Another annotation
+names its *companion*, the class for Curve's other CSI driver. The drivers of the two classes tell which PVCs belong to
+the cluster.
 
 The result depends only on objects that every installation of the operator can read, so several of them agree.
 """

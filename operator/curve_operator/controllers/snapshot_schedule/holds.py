@@ -1,7 +1,11 @@
 """Decide whose scheduled snapshots must not expire, because they may be the last copy of what a rescue has lost.
 
-A cluster has a *hold* from a rescue until its acceptance, and whenever its status could hide a rescue. A hold keeps all
-ready snapshots, and not only the older ones. It thus depends on no clock, and also covers further rescues.
+In a *rescue*, an administrator declares disks lost, and their volumes continue from replicas that may lack writes. The
+administrator *accepts* the rescue after checking the data.
+
+A cluster has a *hold* from a rescue until its acceptance, and whenever its status may be too old to show a rescue. A
+hold keeps all ready snapshots, and not only those from before the rescue. It thus depends on no clock, and also covers
+further rescues.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -46,7 +50,11 @@ UNKNOWN = Holds(otherwise=f"{PAUSED} because the CurveClusters cannot be read. S
 def find_holds(
     clusters: Iterable[CurveCluster], classes: Mapping[str, VolumeSnapshotClass], is_stale: IsStale | None
 ) -> Holds:
-    """Return the holds of all drivers. The backup class of a cluster and its companion tell which drivers it has."""
+    """Return the holds of all drivers.
+
+    The annotations of a backup class name its cluster and its *companion*, the class for Curve's other CSI driver. The
+    drivers of both classes belong to that cluster.
+    """
     messages = {f"{each.namespace}/{each.name}": _explain_hold(each, is_stale) for each in clusters}
     by_driver: dict[str, str] = {}
     for item in classes.values():

@@ -3,6 +3,10 @@
 A *run* is one point in time of the schedule, for which each selected PVC gets a VolumeSnapshot. A *round* is one call
 of `plan_schedule`. A *history* is the schedule's VolumeSnapshots of one PersistentVolume. Times are UTC strings, which
 compare chronologically.
+
+Depending on its class, a VolumeSnapshot is a backup or a *local* snapshot, which is stored with its volume. If a limit
+refuses a new local snapshot, the schedule *makes room* by deleting older ones early. While a class has a *hold*, none
+of its ready snapshots expires (see `holds`).
 """
 
 from collections import defaultdict
@@ -79,11 +83,14 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
 
     status, create = _plan_run(resource, status, observed, newest, due=due, ages=ages)
-    held = {name for name, each in observed.classes.items() if each.hold}
-    local = (each for each in newest if observed.classes[each.class_name].local and each.class_name not in held)
-    made_room = {each.name: room for each in local if (room := retention.make_room(histories[each.volume], ages))}
+    held_classes = {name for name, each in observed.classes.items() if each.hold}
+    made_room = {}
+    for snapshot in newest:
+        may_make_room = observed.classes[snapshot.class_name].local and snapshot.class_name not in held_classes
+        if may_make_room and (room := retention.make_room(histories[snapshot.volume], ages)):
+            made_room[snapshot.name] = room
     expired = _find_expired(spec, observed, histories, made_room, ages)
-    expired = [each for each in expired if not (each.ready and each.class_name in held)]
+    expired = [each for each in expired if not (each.ready and each.class_name in held_classes)]
     delete, note = _apply_minimum_age(expired, observed, ages)
     problems = [
         *_find_blocking_snapshots(histories, observed, newest),
@@ -275,13 +282,14 @@ def _find_expired(
         if gone_since and ages.has_reached(gone_since, spec.keep_deleted_days):
             expired += history
         else:
-            # The lower number applies for as long as the refused snapshot exists. Otherwise every run would be refused
-            # at first, and the PVC would never be snapshotted at the same instant as the others.
+            # After making room, the schedule keeps only `room.kept` snapshots for as long as the refused one exists.
+            # Otherwise every run would be refused at first, and the PVC would never be snapshotted at the same instant
+            # as the others.
             rooms = (made_room.get(each.name, each.made_room) for each in history)
             limits = [room.kept for room in rooms if room and observed.classes[history[-1].class_name].local]
             surplus = retention.find_surplus(history, min([keep.get(volume, spec.keep), *limits]))
-            # Kubernetes does not delete a PVC that has a failed VolumeSnapshot. No later run will replace these, and
-            # the tenant has not asked for them.
+            # A failed VolumeSnapshot keeps Kubernetes from deleting its PVC. If a default schedule no longer covers
+            # the PVC, no later run will replace its failed snapshots, and the tenant has never asked for them.
             if observed.is_default and volume not in observed.bound:
                 surplus += [each for each in history if each.error and each not in surplus]
             expired += surplus

@@ -64,7 +64,8 @@ SECONDS_PER_NAMESPACE = 10.0
 DEFAULT_SNAPSHOTS_PER_ROUND = 32
 """The number of new VolumeSnapshots after which a round leaves the remaining default schedules to later rounds.
 
-They are all due at once, and in a long queue the members of a set would not reach the driver in time for each other.
+All default schedules are due at once. The CSI driver waits only briefly for the snapshots that it must take at one
+instant, and in a long queue they would reach it too far apart.
 """
 _BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w@-]+\.[0-9a-f]+")
 """The CSI ID of a block volume: version, cluster, pool and number. The pool of a local volume is POOL@NODE."""
@@ -219,7 +220,8 @@ async def _reconcile(
     ]
     expired = set(planned.delete)
     upkeep += [partial(_expire, kube, namespace, each, observed) for each in observed.snapshots if each.name in expired]
-    # A tenant has not chosen the default schedule's `keep` to fit its quota, which would stop the backups forever.
+    # The tenant has not chosen the default schedule's `keep`, so it may exceed the namespace's ResourceQuota. The quota
+    # would then refuse all new backups forever, unless older VolumeSnapshots make room.
     if schedule.is_default:
         surplus = plan.choose_for_quota(observed, len(over_quota))
         upkeep += [partial(kube.delete, VolumeSnapshot, name, namespace) for name in surplus if name not in expired]
