@@ -28,6 +28,14 @@ from curve_storage.units import KiB
 
 MAX_PATH_BYTES: Final = 32 * KiB
 """Each member repeats its whole path, so the size of the archive grows with the square of the tree's depth."""
+# The columns `inode` and `parent` hold indexes. The tables have one row for each:
+#
+#     inodes     inode, with its encoded `TreeInode` as `item`
+#     names      directory entry
+#     xattrs     extended attribute
+#     contents   regular file, with the fields of its `FileContent`
+#     extents    extent, with its offset within the data that the archive stores for its file
+#     members    inode whose header has been written, with its first path and the position of its data in the archive
 _SCHEMA: Final = """
     PRAGMA journal_mode = OFF;
     CREATE TABLE inodes (inode INTEGER PRIMARY KEY, mode, item);

@@ -4,8 +4,11 @@
 every deletion leaves a *notice* there, which nobody can forge without the keyring. A recorded backup that has neither
 an index nor a notice is *missing*. It counts as damage until its index is back, or until a user deletes it.
 
-Other clusters lack those records, and would take its data for unused. A daily *warning* in its series stops them.
-They would also take an older backup for the newest, so the store gets a *report* with the description of each.
+Other clusters lack this cluster's records, so two kinds of objects in the store tell them about a missing backup:
+
+- A *warning*, which is written daily among the objects of the volume's backups (its *series*). It keeps the other
+  clusters from deleting the backup's data as unused.
+- A *report*, which has the backup's description. It keeps them from taking an older backup for the newest one.
 """
 
 import asyncio

@@ -2,7 +2,8 @@
 
 A backup writes a *checkpoint* object first, then its data as *packs*, and last its *index*, which lists all packs that
 it uses. While it runs, it has no index. It then uses what it has written itself, and the packs of an earlier backup,
-its *parent*. A restore uses the packs in its *hold*, which is its own copy of an index.
+its *parent*. A restore uses the packs in its *hold*, which is its own copy of an index. While it runs, it writes an
+empty object each day, a *renewal*, to show other clusters that the hold is still needed.
 
 A mistake here would delete the data of a backup, so a listing of the store is not trusted to be complete.
 """
@@ -80,7 +81,8 @@ class Series:
     async def list_unused(self, *, keep: Collection[str], recent: Collection[str]) -> list[str]:
         """Return the names of the objects that no backup or restore uses, except for those in `keep`.
 
-        `recent` has the holds and renewals that are not too old. Another cluster's hold without any is abandoned.
+        `recent` has the names of the holds and renewals that are not too old. The hold of another cluster counts as
+        abandoned, and so as unused, if neither it nor one of its renewals is among them.
         """
         # A complete backup keeps its checkpoint, by which `read_series` finds it even if a listing omits its index.
         used = {*map(checkpoint_name, self.created_ms), *keep}
@@ -138,7 +140,7 @@ async def _read_indexes(repository: Repository, series: Series, begun: Collectio
 
 
 async def _read_holds(context: TermContext, series: Series) -> None:
-    """Add the holds that the store lists, and those of this cluster's restores, which it may have refused.
+    """Add the holds that the store lists, and those of this cluster's restores even if the store has refused them.
 
     A restore that starts after the listing has read its backup's index. The earliest pass that can delete its packs is
     therefore the next one, which sees its hold.
@@ -150,13 +152,14 @@ async def _read_holds(context: TermContext, series: Series) -> None:
     for hold in sorted(listed | series.own_holds):
         backup_id = held_backup(series.id, hold)
         must_exist = hold in series.objects or hold in series.own_holds
+        # While the backup itself exists, its hold adds no packs, and need not be read.
         if must_exist and backup_id in series.created_ms:
             series.holds[hold] = ()
             continue
         try:
             series.holds[hold] = (await context.repository.read_hold(backup_id, hold)).packs
         except NotFound:
-            # Otherwise only renewals remain of a restore that has ended.
+            # If only renewals of the hold are listed, its restore has ended, and it is rightly gone.
             if must_exist:
                 series.holds[hold] = None
         except UNREADABLE:

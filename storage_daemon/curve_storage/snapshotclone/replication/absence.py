@@ -73,6 +73,7 @@ class Absences:
             for uid, member in members.items()
             if not _is_in(base, member) and self._is_restoring(member)
         }
+        # If leaving out both kinds would leave no volume, those that are being restored take part after all.
         for left_out in (restoring | unavailable, unavailable):
             if len(left_out) < len(members):
                 return left_out
@@ -88,15 +89,16 @@ class Absences:
         former = self._unavailable_former - {each.volume_id for each in self._local.record.active.values()}
         left_out = self.find_left_out(base).keys() & self.refusals.keys()
         in_base = {uid: each.sn for uid, each in self.find_carried(left_out, None if is_full_copy else base).items()}
-        return frozenset(
-            key
-            for key, point in self._local.points.items()
-            if (base is None or key > base.label.id)
-            and any(
+
+        def needs_unavailable_volume(point: Point) -> bool:
+            # A snapshot that is carried from the base need not be read, because the standby has it already.
+            return any(
                 each.volume_id in former or (uid in left_out and each.sn != in_base.get(uid))
                 for uid, each in point.snapshots.items()
             )
-        )
+
+        unsent = {key: point for key, point in self._local.points.items() if base is None or key > base.label.id}
+        return frozenset(key for key, point in unsent.items() if needs_unavailable_volume(point))
 
     def _is_awaited(self, member: Member, base: Point | None) -> bool:
         """Return whether the points still wait for an unavailable volume, instead of leaving it out."""

@@ -22,7 +22,11 @@ from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 MAX_IDLE_SECONDS = 6 * 3600.0
 """A point is taken at least this often, which also shows that both sites still can."""
 _MAX_AGE_IN_INTERVALS = 1 / 3
-"""Versions that the writers have reported longer ago would leave too little of the interval for the confirmation."""
+"""How old the content versions may be for a confirmation, as a fraction of the replication's interval.
+
+A confirmation is dated to the time of its versions, and the next one is due an interval after that time. Older versions
+would leave too little of the interval.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -49,7 +49,8 @@ async def preserve(local: LocalVolumes, point: Point) -> None:
     }
     if not marks:
         return
-    # The snapshots need the same mark on all volumes. That of a rescued volume wins, so that it is still distrusted.
+    # The snapshots need the same mark on all volumes. The mark of a volume that may have lost writes in a rescue has a
+    # non-empty `nonce`. That mark is chosen, so that the volume does not pass for an exact copy of the point.
     content = max(marks.values(), key=lambda each: each.nonce)
     for member, mark in marks.items():
         if mark != content:
@@ -67,7 +68,7 @@ async def return_to(local: LocalVolumes, point: Point) -> None:
 async def roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
     """Return a volume to a point at once. This takes no space, and the next transfer still has only the changes."""
     snapshot = point.snapshots[member.uid]
-    # A volume can be rolled back only to a snapshot of its own. That of a volume that was created again is not.
+    # A volume can be rolled back only to its own snapshots. If it was created again, this one is of its predecessor.
     if snapshot.volume_id != member.volume_id:
         await revert(local, member, point)
     elif local.content(member) != _describe_content(member, point):

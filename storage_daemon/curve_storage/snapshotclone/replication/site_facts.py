@@ -6,6 +6,10 @@ A *point* is a group of snapshots, one for each volume at the same instant. Newe
 
 Such a volume is *held*. `local.points` has the complete points, and `local.incomplete` a standby's newest point if that
 is incomplete. `local.all_points` has both.
+
+If a volume is unavailable, a new point *carries* its snapshot from an earlier point (see `absence`). A *rescued* volume
+has continued from a minority of its replicas, and may have lost writes. It is in `local.rescued` until an administrator
+has checked it and *accepted* the rescue.
 """
 
 from curve_storage.errors import FailedPrecondition
@@ -17,7 +21,8 @@ def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
     """Return the points whose snapshots backups or full copies are reading, or that later points carry."""
     tasks = local.context.table.tasks.values()
     being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
-    # Each snapshot is a (volume ID, number) pair. It keeps only the point that took it, not those that carry it.
+    # Each snapshot is a (volume ID, number) pair. A carried one makes the point that took it busy, but not the later
+    # points that carry it.
     carried = {each for point in local.points.values() for each in point.label.carried.items()}
     return frozenset(
         key
@@ -100,7 +105,10 @@ def check_not_rescued(local: LocalVolumes, point: Point) -> None:
 
 
 def has_lost_volume(local: LocalVolumes) -> bool:
-    """Return whether the incomplete point was complete once. If it has no snapshots, they were never taken."""
+    """Return whether the newest point is incomplete because a volume was lost together with its snapshot.
+
+    An incomplete point without any snapshots does not count, because its snapshots were never taken.
+    """
     return bool(local.incomplete and local.incomplete.snapshots)
 
 

@@ -59,6 +59,7 @@ class SiteKeys:
         previous = (await self._load()).get(replication)
         keys = PeerKeys(fingerprints, in_use, previous.retired if previous else ())
         unused = set(fingerprints) - keys.find_needed(keyring) - {keyring.fingerprints[keyring.active]}
+        # Only keys that this site has too can be retired, and they are forgotten when they leave its keyring.
         retired = unused.union(keys.retired).intersection(keyring.fingerprints.values())
         keys = PeerKeys(fingerprints, in_use, tuple(sorted(retired)))
         await self.note(replication, keys if fingerprints or retired else None)
@@ -84,7 +85,8 @@ class SiteKeys:
         """Return the name of a key that the other site of `replication` has, or that all other sites have."""
         records = await self._load()
         peers = [each for name, each in records.items() if replication in ("", name) and each.fingerprints]
-        # A key that one replication has retired may still be the only one that the other site of another one has.
+        # A key is excluded only if all these replications have retired it. If some have not, it may be the only key
+        # that one of their other sites has.
         retired = {key for key in keyring.fingerprints.values() if all(key in each.retired for each in peers)}
         return find_shared_key(keyring, [set(each.fingerprints) - retired for each in peers])
 

@@ -129,6 +129,10 @@ async def fill(run: TaskRun) -> None:
     """Copy a backup into a volume that is already usable, and fetch on demand the ranges that its reads wait for.
 
     Returns when the MDS has recorded that the restore is complete.
+
+    The copy runs in the background, while the loop below reports its progress to the MDS. Each reply has the volume's
+    `rescued_epoch`, which changes if the volume has had to continue from a minority of its replicas. Blocks that were
+    already copied may then be lost, so this raises Aborted, and the retry checks all blocks again.
     """
     restorer = PieceRestorer(run)
     fetcher = Fetcher(run.context, restorer)

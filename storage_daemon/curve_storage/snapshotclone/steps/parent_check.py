@@ -2,6 +2,10 @@
 
 Reading them all would cost as much as a full backup, so a healthy parent is only sampled. Damage rarely affects only
 the sample, so any sign of it leads to a closer check. Otherwise an unrestorable backup would be reported as done.
+
+1. Request one byte of one of the oldest packs, and verify a small random sample. If no damage is found or known, stop.
+2. Request one byte of all remaining packs, which finds those that are missing or archived.
+3. Verify a larger sample. If it has damage too, all packs that have not been verified count as damaged.
 """
 
 import secrets
@@ -36,7 +40,7 @@ async def find_unusable(run: TaskRun, parent: Index, known: set[bytes]) -> set[b
 
 
 def _choose_oldest(parent: Index, packs: list[bytes]) -> list[bytes]:
-    """Return the largest pack of the oldest attempt, if any. A lifecycle rule archives that one first."""
+    """Return the largest pack of the oldest upload attempt, if any. A bucket's lifecycle rule archives it first."""
     rank = {attempt: position for position, attempt in enumerate(parent.keys)}
     data_packs = [pack for pack in packs if pack.startswith(format.DATA_PACK)]
     return sorted(data_packs, key=lambda pack: (rank[format.attempt_of(pack)], -parent.packs[pack]))[:1]

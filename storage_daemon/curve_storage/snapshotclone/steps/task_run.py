@@ -51,6 +51,10 @@ class TurnEnded(Exception):
 
 
 def _check_not_rescued(task: Task, snapshot: snapshots_pb2.Snapshot, where: str) -> None:
+    """Raise FailedPrecondition if the snapshot has been through a rescue, which can lose writes, during the task.
+
+    Each rescue gives the volume a new `rescued_epoch`, and the task has the one from its beginning.
+    """
     if snapshot.predates_rescue and snapshot.rescued_epoch != task.rescued_epoch:
         raise FailedPrecondition(
             "cannot finish reading the snapshot: it may have lost writes in a rescue since the task began",
@@ -144,6 +148,7 @@ class TaskRun:
 
     @property
     def _upload_rank(self) -> Rank:
+        """The place in the queue for upload slots: backups with the fewest checkpoints first, then the oldest."""
         return self._checkpoints // CHECKPOINTS_PER_TURN, self.task.created_ms
 
     def count_checkpoint(self) -> None:

@@ -52,6 +52,7 @@ class MissingObjects:
             except NotFound:
                 if self.note_not_found(name) >= self.seconds:
                     await self.check_unlisted(name)
+                    # Later requests for this object then fail at once, without a wait or another listing.
                     self._since[name] = -math.inf
                     raise
             await asyncio.sleep(_POLL_SECONDS)

@@ -6,8 +6,10 @@ A backup's *description* (`BackupHeader`) is read from the store, and cached in 
 
 A *task* is the record of a long operation. The task that creates or deletes a backup has the backup's ID. A backup is
 *changing* while that task is running, has failed to create it, or has just deleted it. The task then determines the
-backup's state, whatever the store lists. A backup that has vanished from the store is listed as failed.
-For that of another cluster, this needs the report that it has left in the store (see `missing_backups`).
+backup's state, whatever the store lists.
+
+A backup that has vanished from the store is listed as failed. This cluster knows its own such backups from its records
+in etcd, and those of another cluster from the *reports* that the other one writes to the store (see `missing_backups`).
 """
 
 import heapq

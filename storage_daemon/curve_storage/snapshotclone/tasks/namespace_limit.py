@@ -9,10 +9,14 @@ namespace that is over its limit therefore still gets one backup of each PVC a d
 - Those of one day are together no larger than the existing PVCs, so replacing PVCs gains nothing.
 - Each is deleted once the namespace has stayed over its limit for EXCESS_SECONDS, unless it is the newest backup of an
   existing PVC, or its newest intact one. A schedule with the default retention has deleted it long before.
+
+A *series* is the set of backups of one volume. The `claim` of its record is the description of its newest backup that
+names a namespace.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from curve_storage.aio.repeat import repeat
 from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound
@@ -45,9 +49,22 @@ _OVER = scraped.gauge(
 log = logs.get("snapshotclone")
 
 
-def _tenant_of(header: BackupHeader) -> tuple[str, str]:
-    """Return the name and UID of a backup's namespace. The UID tells it from an earlier one of the same name."""
-    return header.labels.get(NAMESPACE_LABEL, ""), header.labels.get(NAMESPACE_UID_LABEL, "")
+class _Tenant(NamedTuple):
+    """A Kubernetes namespace. The UID tells it from an earlier one of the same name."""
+
+    namespace: str
+    uid: str
+
+
+class _CachedSize(NamedTuple):
+    """The size of a volume in bytes, and the monotonic time at which it was looked up."""
+
+    size: int
+    looked_up_at: float
+
+
+def _tenant_of(header: BackupHeader) -> _Tenant:
+    return _Tenant(header.labels.get(NAMESPACE_LABEL, ""), header.labels.get(NAMESPACE_UID_LABEL, ""))
 
 
 def _count_bytes(records: Iterable[SeriesRecord]) -> int:
@@ -66,14 +83,14 @@ class NamespaceLimit(ScrapeCollector):
     def __init__(self, context: TermContext, delete_backup: Callable[[str], Awaitable[object]]) -> None:
         self._context = context
         self._delete_backup = delete_backup
-        self._sizes: dict[str, tuple[float, int]] = {}
-        """When the size of each series' volume was looked up, and the result."""
+        self._sizes: dict[str, _CachedSize] = {}
+        """The size of each series' volume."""
         self._samples: list[Sample] = []
 
     async def admit(self, source: BackupHeader) -> bool:
         """Return whether a new backup is an excess one. Raise FailedPrecondition if it must not be made."""
         tenant = _tenant_of(source)
-        if not tenant[0] or not self._context.config.namespace_limit:
+        if not tenant.namespace or not self._context.config.namespace_limit:
             return False
         records = (await self._group_records()).get(tenant, {})
         series = format.series_of(source.id)
@@ -89,14 +106,15 @@ class NamespaceLimit(ScrapeCollector):
         raise FailedPrecondition(
             f"cannot back up the PVC now: the backups of its namespace use {format_size(used)}, which is more than "
             f"{self._context.config.namespace_limit:g} times the size of its PVCs, so each PVC gets only one a day",
-            where=f"namespace {tenant[0]}",
+            where=f"namespace {tenant.namespace}",
             todo="Keep fewer backups, or ask the administrator to delete some or to raise `namespace_limit`",
         )
 
-    def _list_recent(
-        self, tenant: tuple[str, str], records: Mapping[str, SeriesRecord]
-    ) -> dict[str, BackupHeader | None]:
-        """Return the series that have a running backup or one of the last day, with it if it is an excess one."""
+    def _list_recent(self, tenant: _Tenant, records: Mapping[str, SeriesRecord]) -> dict[str, BackupHeader | None]:
+        """Return the series that have a running backup, or one from the last day.
+
+        The value for each is that backup if it is an excess one, and otherwise None.
+        """
         now = self._context.clock.wall()
         recent: dict[str, BackupHeader | None] = {}
         for series, record in records.items():
@@ -161,8 +179,8 @@ class NamespaceLimit(ScrapeCollector):
     def samples(self) -> Iterator[Sample]:
         return iter(self._samples)
 
-    async def _group_records(self) -> dict[tuple[str, str], dict[str, SeriesRecord]]:
-        groups: dict[tuple[str, str], dict[str, SeriesRecord]] = {}
+    async def _group_records(self) -> dict[_Tenant, dict[str, SeriesRecord]]:
+        groups: dict[_Tenant, dict[str, SeriesRecord]] = {}
         for series, record in (await self._context.records.read()).items():
             if record.claim is not None:
                 groups.setdefault(_tenant_of(record.claim), {})[series] = record
@@ -182,12 +200,12 @@ class NamespaceLimit(ScrapeCollector):
     async def _get_size(self, series: str, backup: BackupHeader) -> int:
         """Return the present size of a backup's volume or quota directory, or 0 if it has been deleted."""
         now = self._context.clock.monotonic()
-        if series not in self._sizes or now - self._sizes[series][0] > _SIZE_CACHE_SECONDS:
+        if series not in self._sizes or now - self._sizes[series].looked_up_at > _SIZE_CACHE_SECONDS:
             try:
-                self._sizes[series] = now, await self._look_up_size(backup)
+                self._sizes[series] = _CachedSize(await self._look_up_size(backup), now)
             except NotFound:
-                self._sizes[series] = now, 0
-        return self._sizes[series][1]
+                self._sizes[series] = _CachedSize(0, now)
+        return self._sizes[series].size
 
     async def _look_up_size(self, backup: BackupHeader) -> int:
         if not backup.filesystem:
