@@ -107,7 +107,8 @@ def _report_dns_outage(state: ClusterState) -> Finding:
     places = [f"node/{name}/dns" for name in sorted(ready & find_silent_nodes(state))]
     claims = [volume.name for volume in state.volumes]
     finding = make_finding("dns_unavailable", "cluster", state.dns_error, claims, places=places or ["cluster"])
-    # That passes within a minute, and must not make the node's failure look critical whenever a lookup is unlucky.
+    # Kubernetes notices that within a minute. If the MDS still answers, a lookup that happened to go to the failed node
+    # must not make the node's failure look critical.
     if places and state.status:
         finding.severity = WARNING
     return finding
@@ -137,7 +138,8 @@ def _is_outage_confirmed(state: ClusterState) -> bool:
         return False
     suspect = {node.name for node in objects.nodes if node.is_suspect}
     running = [pod for pod in objects.pods if pod.component == "mds" and pod.ready and pod.node not in suspect]
-    # Each MDS that may be running has said that it does not lead.
+    # Each value in `leaders` is from an MDS that says that it does not lead. The outage is certain if every MDS that
+    # may be running has said so.
     return len(leaders) >= len(running)
 
 
