@@ -4,6 +4,9 @@ Snapshots are identified by ascending numbers, and `base` is the older of the tw
 written after a snapshot go to a new file, a *layer*. A chunk's layers form its *stack*, which for a cloned chunk also
 names its *origin*, the source of the clone. Sets of blocks are integers with one bit for each block.
 
+A rollback gives a volume new chunks, which are clones of a snapshot's chunks. The base may therefore have another chunk
+at the same position in the volume. That one is the `base_chunk`.
+
 The stacks are in memory, and say which blocks may differ. A file is opened only to see which of those have data, so
 an unchanged chunk costs no I/O.
 
@@ -25,7 +28,10 @@ from curve_storage.wire.snapshots import (
 
 
 async def list_changes(context: HandlerContext, copyset: Copyset, request: ChangedBlocksRequest) -> list[ChunkChanges]:
-    """Describe the requested chunks. Without a base, all blocks with data count as changed."""
+    """Describe the requested chunks. Without a base, all blocks with data count as changed.
+
+    If the request has `base_chunks`, the chunks that cannot have changed are omitted.
+    """
     if request.base is not None and request.base > request.snapshot:
         raise InvalidArgument(
             f"cannot list changed blocks: the base {request.base} is newer than the snapshot {request.snapshot}",
@@ -46,7 +52,8 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
             changes.append(_estimate(copyset, chunk, volume, snapshot))
             continue
         blocks = _find_candidates(copyset, volume, chunk=chunk, snapshot=snapshot, base_chunk=base_chunk, base=base)
-        # `check_chunk` may open the file. A chunk of another volume must reach it, and be refused.
+        # Skip an unchanged chunk before `check_chunk`, which may open its file. A chunk of another volume is not
+        # skipped, so that `check_chunk` refuses the request.
         if request.base_chunks and not blocks and not copyset.allocations.is_foreign(chunk, volume):
             continue
         # Read the headers of the chunk files ahead, so that `chunk_changes` does not block the event loop on them.
@@ -81,7 +88,7 @@ def chunk_changes(
 ) -> ChunkChanges:
     """Describe a chunk in a snapshot and how it differs from `base`. Raise SnapshotGone if either was deleted.
 
-    `base_chunk` is the chunk that `base` has in its place, if that is another one.
+    `base_chunk` is the chunk that `base` has at the same position in the volume. 0 means `chunk` itself.
     """
     base_chunk = base_chunk or chunk
     blocks = _find_candidates(copyset, volume, chunk=chunk, snapshot=snapshot, base_chunk=base_chunk, base=base)

@@ -9,7 +9,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, MAX_
 
 def locate_corruption(error: Corruption, where: str, chunk: int, offset: int, length: int) -> Corruption:
     """Return the error for a failed read of a range of a chunk, with that range's offsets in the volume `where`."""
-    # The low digits of a chunk's ID are its position in the volume.
+    # The low bits of a chunk's ID are its position in the volume (see `mds.volumes.chunk_ids`).
     start = chunk % (MAX_SEGMENTS * CHUNKS_PER_SEGMENT) * CHUNK_SIZE + offset
     what = f"cannot read bytes {start}-{start + length - 1} of the volume: {error.what} ({error.where})"
     return Corruption(what, where=where, todo=error.todo)

@@ -96,7 +96,11 @@ class DataPath:
             sequence.end(seq)
 
     def delegate(self, group: int, chunk: int, offset: int, length: int) -> ChunkMeta:
-        """Number a write that another client will send. It is unfinished until its number is passed to `end`."""
+        """Return the header, with a new sequence number, for a write that another client will send.
+
+        The write counts as unfinished until the caller has either revoked it or passed that number to the `end` method
+        of `sequence(group)`.
+        """
         session = self._session
         sequence = self.sequence(group)
         seq = sequence.begin()
@@ -128,7 +132,10 @@ class DataPath:
         return allocator
 
     def count_mutations(self) -> int:
-        """Return a positive number that rises with every mutation that begins, or 0 while one is unfinished."""
+        """Return a positive number that rises with every mutation that begins, or 0 while one is unfinished.
+
+        The session reports it to the MDS, which recognizes an idle volume by a number that stays the same.
+        """
         total = 1
         for sequence in self._sequences.values():
             if len(sequence):

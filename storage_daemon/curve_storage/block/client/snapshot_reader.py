@@ -266,9 +266,9 @@ class SnapshotReader:
         segments = sorted(self._segments)
         for first in range(0, len(segments), CONCURRENT_SEGMENTS):
             window = segments[first : first + CONCURRENT_SEGMENTS]
-            replies = await gather_or_cancel(self._ask(each, None, estimate=True) for each in window)
+            replies = await gather_or_cancel(self._request_reports(each, None, estimate=True) for each in window)
             for segment, found in zip(window, replies, strict=True):
-                for change in self._describe(segment, found):
+                for change in self._convert_reports(segment, found):
                     if change.bitmap:
                         yield change
 
@@ -277,7 +277,7 @@ class SnapshotReader:
         segment = indexes[0] // CHUNKS_PER_SEGMENT
         chunks = self._chunks_of(segment)
         selected = [chunks[index - segment * CHUNKS_PER_SEGMENT] for index in indexes]
-        return self._describe(segment, await self._ask(segment, None, with_tags_of=selected))
+        return self._convert_reports(segment, await self._request_reports(segment, None, with_tags_of=selected))
 
     async def extents(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[tuple[int, int]]:
         """Yield the (offset, length) byte ranges of the snapshot that have data, none of which starts before `offset`.
@@ -312,7 +312,7 @@ class SnapshotReader:
 
     async def written_blocks(self, segment: int) -> dict[int, int]:
         """Return the bitmap of the blocks that have data for each chunk of one segment, by the chunk's position."""
-        return {each.index: each.bitmap for each in await self._query(segment)}
+        return {each.index: each.bitmap for each in await self._list_written(segment)}
 
     async def _open_base(self, sn: int) -> SnapshotReader:
         if sn > self.snapshot.sn:
@@ -331,29 +331,32 @@ class SnapshotReader:
     async def _compare(self, segment: int, base: SnapshotReader | None) -> list[ChunkChange]:
         """Return the blocks of a segment's chunks that may differ from `base`, or all with data without one."""
         if base is None:
-            return await self._query(segment)
+            return await self._list_written(segment)
         if base.snapshot.predates_rescue:
-            # The caller's copy of the base may have writes that the copysets have lost, and so no longer know of.
-            present = [(each, self._blocks_in_volume(each.index)) for each in await self._query(segment)]
+            # A rescue may have lost writes after the caller copied the base. The copysets cannot tell which blocks
+            # those were, so every block counts as changed.
+            present = [(each, self._blocks_in_volume(each.index)) for each in await self._list_written(segment)]
             return [replace(each, bitmap=blocks, discarded=blocks & ~each.bitmap) for each, blocks in present]
         chunks = self._chunks_of(segment)
         earlier = base._chunks_of(segment)
+        # A chunkserver can compare two chunks only if they are in the same copyset.
         if [group for group, _ in chunks] == [group for group, _ in earlier]:
-            found = await self._ask(segment, base)
+            found = await self._request_reports(segment, base)
+            # The chunks differ after a rollback. An older chunkserver ignores that, and leaves `base_chunk` at 0.
             if chunks == earlier or all(each.base_chunk for each in found.values()):
-                return self._describe(segment, found)
+                return self._convert_reports(segment, found)
         # The segment is new, or an older chunkserver cannot follow its rollback. Every block with data may differ.
-        pairs = zip(await self._query(segment), await base._query(segment), strict=True)
+        pairs = zip(await self._list_written(segment), await base._list_written(segment), strict=True)
         return [replace(new, bitmap=new.bitmap | old.bitmap, discarded=old.bitmap & ~new.bitmap) for new, old in pairs]
 
-    async def _query(self, segment: int) -> list[ChunkChange]:
+    async def _list_written(self, segment: int) -> list[ChunkChange]:
         """Return the blocks with data of each chunk of a segment."""
         if segment in self._segments:
-            return self._describe(segment, await self._ask(segment, None))
+            return self._convert_reports(segment, await self._request_reports(segment, None))
         first = segment * CHUNKS_PER_SEGMENT
         return [ChunkChange(first + number, 0, 0, 0) for number in range(CHUNKS_PER_SEGMENT)]
 
-    async def _ask(
+    async def _request_reports(
         self,
         segment: int,
         base: SnapshotReader | None,
@@ -384,7 +387,7 @@ class SnapshotReader:
         count = min(max(0, self.size - index * CHUNK_SIZE), CHUNK_SIZE) // BLOCK_SIZE
         return (1 << count) - 1
 
-    def _describe(self, segment: int, found: dict[int, ChunkChanges]) -> list[ChunkChange]:
+    def _convert_reports(self, segment: int, found: dict[int, ChunkChanges]) -> list[ChunkChange]:
         """Convert the reports about a segment's chunks, in the order of their positions."""
         changes = []
         for index, (_, chunk) in enumerate(self._chunks_of(segment), segment * CHUNKS_PER_SEGMENT):

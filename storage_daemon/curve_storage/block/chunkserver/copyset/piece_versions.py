@@ -8,6 +8,14 @@ equal contents, even if the snapshots in between have been deleted or the disks 
 Only the last change of each piece is kept, so the record does not grow with time or with the number of snapshots. If a
 snapshot precedes that change, the piece gets the tag of the whole chunk in that snapshot. That is always correct, and
 only makes a backup read the piece. For the same reason, replicas need not have equal records.
+
+For example, piece A is written before snapshot 5, piece B before snapshot 6, and A again before snapshot 7. Piece C is
+not written. Their tags then have these versions:
+
+    Snapshot   A   B   C
+    5          5   5   0     B has changed later, so it gets the tag of the whole chunk.
+    6          5   6   0
+    7          7   6   0     A backup that is based on snapshot 6 reads only A.
 """
 
 from typing import Final
@@ -49,6 +57,7 @@ class PieceVersions:
             return
         if not self.recent:
             self.recent_since = sn
+        # `blocks & -blocks` is the lowest set bit. The last line sets the bits from `first` to `last`, inclusive.
         first = ((blocks & -blocks).bit_length() - 1) // _BLOCKS_PER_PIECE
         last = (blocks.bit_length() - 1) // _BLOCKS_PER_PIECE
         self.recent |= (2 << last) - (1 << first)
@@ -71,6 +80,7 @@ class PieceVersions:
         tags = []
         for piece in range(_PIECES):
             tag = self._get(piece)
+            # Use the chunk's tag if the piece's own is out of date, or has a version from after the snapshot.
             if recent >> piece & 1 or int.from_bytes(tag[:4], "little") > snapshot:
                 tags.append(chunk_tag)
             else:

@@ -14,8 +14,9 @@ Preallocated files are the capacity that the MDS has promised to volumes, so the
 
 A worker thread preallocates ("formats") files, and recycles and cleans those that copysets have released. Everything
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
-its own thread. The files of removed replicas wait for it in the directory `trash`. Neither that nor this pool
-is the cluster-wide one of the same name.
+its own thread. The files of removed replicas wait for the worker in the directory `trash`.
+
+This pool and this trash belong to one disk. They are unrelated to the cluster's pools and to its trash of volumes.
 """
 
 import os
@@ -84,7 +85,8 @@ class PoolStatus:
 class ChunkPool:
     """The preallocated chunk files of one disk. `log_size` is the space in bytes to leave for the WAL.
 
-    If several processes serve the disk, each has its own pool, and `share` replaces the size in `config`.
+    If several processes serve the disk, each has its own pool. Its size is then `share`, this process's changing part
+    of the disk's chunk files, instead of the size in `config`.
     """
 
     def __init__(

@@ -23,6 +23,9 @@ def divide(total: int, used: Sequence[int]) -> list[int]:
     """Return each process's share of `total` chunk files, given how many it uses.
 
     Each keeps what it uses, and gets at least half of an equal part of the free files.
+
+    For example, four processes have 400 files, and the first uses 240. An equal part of the 160 free files is 40, so
+    the first gets 240 + 20. The other three divide the remaining 140.
     """
     least_free = max(0, total - sum(used)) // (2 * len(used))
     shares = [0] * len(used)
@@ -53,7 +56,8 @@ class DiskFiles:
 
     Args:
         size: The size that a single process would have.
-        log_files: The files that are given up for the write-ahead logs of the further processes.
+        log_files: The chunk files that are given up to make room for write-ahead logs. `size` allows for only one
+            log, but each process has its own.
         is_new: The size has just been calculated. It may shrink during preallocation, and is stored afterwards.
     """
 
@@ -68,10 +72,12 @@ class DiskFiles:
         self.used = _shared_counters(used)
         self.existing = _shared_counters(existing)
         self._at_start = sum(existing)
+        # The final number of files of the disk, or 0 while `settle` may still reduce the planned number.
         self._settled = _shared_counters([0 if is_new else self.planned.files])
 
     @property
     def total(self) -> int:
+        """The number of chunk files that all processes may have together."""
         return self._settled[0] or self.planned.files
 
     @property

@@ -95,6 +95,8 @@ def _plan_disk(
     if isinstance(setting, int):
         fixed = PoolSize(str(setting), setting // FILE_SIZE, is_shared=False)
         return DiskFiles(fixed, used, existing, log_files=0, is_new=False)
+    # The setting is a percentage. Its size is calculated and stored as if the disk had a single process, and the
+    # write-ahead logs of the other processes are then subtracted.
     log_size = config.log.max_size
     log_files = (config.processes - 1) * log_size // FILE_SIZE
     root = config.data / "pool"
@@ -102,7 +104,7 @@ def _plan_disk(
     if stored is not None and not pool_size.is_outdated(root, stored, setting):
         return DiskFiles(stored, used, existing, log_files=log_files, is_new=False)
     first_log, *further_logs = (_log_bytes(each, log_size) for each in directories)
-    # A single process would have chunk files in place of the further logs.
+    # For that calculation, the space that the other logs take already counts as existing chunk files.
     files = sum(existing) + sum(further_logs) // FILE_SIZE
     size = pool_size.calculate(root, setting, before=stored, files=files, log_bytes=first_log, log_size=log_size)
     return DiskFiles(size, used, existing, log_files=log_files, is_new=True)
