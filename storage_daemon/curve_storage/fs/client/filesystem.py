@@ -375,7 +375,7 @@ class Filesystem:
         self, file: OpenFile, offset: int, data: memoryview, handle: int, append_id: int | None
     ) -> bool:
         """Stage a write if it gets the delegation and is admitted. `append_id` is the request ID of an append."""
-        # A staging file is normally uploaded as soon as it is full (1). At twice that size, the writer waits.
+        # A staging file is normally uploaded as soon as its fullness reaches 1. At twice that, the writer waits.
         if file.fullness >= 2:
             await file.flush()
         await file.wait_for_capacity()
@@ -485,7 +485,7 @@ class Filesystem:
         return any(file.staging_files or self.may_be_mapped(ino) for ino, file in self.files.items())
 
     async def flush_with_mappings(self, ino: int) -> None:
-        """Commit all that was written to a file, also through mappings. That empties its page cache if it has any."""
+        """Commit all that was written to a file, also through mappings. If it may be mapped, its pages are dropped."""
         if ino in self.files:
             with self.using(ino) as file:
                 await self._write_back_mappings(file)

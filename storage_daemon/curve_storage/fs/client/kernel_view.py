@@ -5,7 +5,7 @@ kernel has not written itself is another mount's change. For example:
 
     Event                                   Inode.version   KernelView.version
     The file is opened.                     4               4
-    It writes, and the write is committed.  5               5
+    This mount commits a write.             5               5
     Another mount writes.                   6               5
     The pages are dropped.                  6               6
 """
@@ -79,8 +79,8 @@ class KernelView:
         postponements: How many more times `PageCache.postpone_drop` may keep the kernel from dropping the pages.
         is_initialized: Whether the kernel has certainly dropped any older pages from before the file was opened. It
             does that at some time after the reply to the open.
-        drop: The task that drops the pages last, until it has finished.
-        is_drop_queued: Whether that task has yet to begin, so that it also covers a further change.
+        drop: The most recently started task that drops the pages, or None once it has finished.
+        is_drop_queued: Whether that task is still waiting to drop them. A further change then needs no new task.
         wait_for_setattr: Waits until the kernel has processed the last reply to SETATTR. None if it is known to have.
         reads: The reads into the kernel's pages that have not been answered.
         writes: The writes from the kernel's pages that have not been answered, oldest first.
@@ -111,7 +111,7 @@ class KernelView:
         The recorded version advances only from the one just before. If another mount has made a change in between, it
         stays behind, so that the pages are later found to be outdated.
         """
-        if self.version == version - 1 != UNKNOWN_VERSION:
+        if self.version != UNKNOWN_VERSION and self.version == version - 1:
             self.version = version
 
     def has_pages_of(self, version: int) -> bool:

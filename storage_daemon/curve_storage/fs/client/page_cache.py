@@ -10,7 +10,8 @@ open. The mount learns of a new version in two ways:
   that reply. This covers read(2) even if the mount was frozen or cut off from the leader, or could not wait for the
   kernel in `revalidate`.
 
-The kernel also drops all pages when it sees a new mtime, even after its own write. `postpone_drop` postpones that.
+The kernel also drops all pages by itself when it sees a new mtime, even if its own write has caused that and the pages
+are current. `postpone_drop` hides such an mtime from it for a while.
 
 The kernel pads the last page of a file with zeros. If the file grows while that page is cached, readers get the padding
 as content. The pages must therefore be dropped before the kernel learns of a larger size that it did not write itself.
@@ -147,10 +148,14 @@ class PageCache:
     async def revalidate(self, file: OpenFile, changed: list[ChangedRange]) -> None:
         """Fetch a file's inode, and drop its pages if they are outdated. Another mount's change waits for this.
 
-        The kernel cannot drop a page while a request uses it. A change by this mount may in turn be waiting for the
-        other mount, so waiting for it could deadlock. While there is one, this therefore returns as soon as the pages
-        of the `changed` ranges have been dropped, or at once if a write uses one of these or no range is known. The
-        rest of the work continues in the background.
+        Normally this returns when all pages have been dropped. That could deadlock if both mounts change the file at
+        once: the kernel cannot drop a page while this mount's write uses it, and that write may be waiting for the
+        other mount to drop its pages. So while this mount is changing the file, this returns earlier:
+
+        - at once, if no `changed` range is known, or if an unanswered write uses a page of one;
+        - otherwise when the pages of those ranges have been dropped, or after MAX_CONTENDED_SECONDS.
+
+        The rest of the work continues in the background.
         """
         now = self._metadata.clock.monotonic
         started = now()
@@ -160,6 +165,7 @@ class PageCache:
             if file.changes_in_progress:
                 if not changed or _is_writing(file, changed) or now() >= started + MAX_CONTENDED_SECONDS:
                     return
+                # Start to drop the changed ranges, unless an earlier round has done so.
                 if len(tasks) == 1:
                     tasks.append(self._tasks.spawn(self._drop_ranges_after(file, fetch, changed)))
             await asyncio.wait(tasks, timeout=_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
@@ -199,7 +205,8 @@ class PageCache:
     def _drop_ranges(self, inode: Inode, changed: list[ChangedRange]) -> None:
         for each in changed:
             self.kernel.invalidate_range(inode.ino, each.start, each.end)
-        # This locks the page of the last byte, which must therefore be one of the changed ones.
+        # Raising the size locks the page of the last byte. Raise it only to the end of the changed ranges, because a
+        # write of this mount may have locked any other page.
         self._extend(inode.ino, min(inode.size, max([each.end for each in changed])))
 
     async def update(self, file: OpenFile) -> None:
@@ -341,9 +348,11 @@ class PageCache:
     def postpone_drop(self, ino: int) -> Inode | None:
         """Keep the kernel from dropping a file's pages because of the new mtime of its own writes.
 
-        Call it when the kernel checks the attributes before a read. The kernel then ignores the reply and keeps its
-        pages, but checks again before the next read. That ends when these checks have cost as much as fetching the file
-        again would. Returns an inode for that ignored reply, or None if the kernel needs the real attributes.
+        Call it when the kernel checks the attributes before a read. It makes the kernel discard the reply, so that the
+        kernel keeps its pages, but checks again before the next read. After a write, this is done only as often as it
+        is cheaper than fetching the file again: once for every _BYTES_PER_CHECK of the file's size.
+
+        Returns an inode for the reply that will be discarded, or None if the kernel needs the real attributes.
         """
         file = self._files.get(ino)
         if file is None or not (file.kernel_view.postponements and file.kernel_view.is_size_exact):

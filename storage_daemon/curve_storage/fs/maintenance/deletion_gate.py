@@ -1,11 +1,19 @@
 """Keep a maintenance session from deleting anything while its file system has a rescue that is not accepted.
 
-A rescue can undo the last changes of a partition or of an object store. What is left then looks abandoned, although it
-may be the only copy: a snapshot without its name, a recovered file that is back in the trash, or the objects that a
-lost compaction has replaced. No task can tell, so all of them pass one gate.
+In a *rescue*, a copyset that has lost its majority continues from one replica, the *survivor*, which may lack the last
+changes. An administrator *accepts* the rescue afterwards. Until then, data that looks like garbage may be the only
+copy. For example:
 
-The gate sits in the session's clients, and so comes after a task has read what to delete. The MDS records a rescue
-before the survivor serves any request, so a decision that rests on the survivor's data always finds the gate closed.
+- The commit of a snapshot was lost, so the snapshot looks abandoned.
+- The recovery of a file from the trash was lost, so the file is due to be purged.
+- The objects that a compaction has written were lost, and the ones that they replace are due to be deleted.
+
+The maintenance tasks cannot recognize these cases. Instead, every deletion passes one *gate*, which asks the MDS and is
+*closed* while there is such a rescue.
+
+The gate is installed in the session's metadata and object store clients, so it is checked after a task has read what to
+delete. The MDS records a rescue before the survivor serves any request. A task that has read the survivor's data
+therefore always finds the gate closed.
 """
 
 import math
@@ -25,7 +33,8 @@ _HARMLESS_COMMANDS: Final = (
     compaction.Compact,
     compaction.ForgetChangedChunks,
     delegations.RevokeDelegation,
-    # A name is released only if no directory has it. That is also a step in adding a lost referral.
+    # These maintain the root's entries for quota directories in other partitions (see `fs.metadata.ops.referrals`).
+    # They delete no files, because a name is revoked only if no directory has it. Adding a lost referral needs them.
     referrals.AcceptName,
     referrals.AddReferral,
     referrals.RemoveReferral,
@@ -65,14 +74,19 @@ class DeletionGate:
         self._session.stores.before_deletion = self._check_object_deletion
 
     async def check(self) -> int:
-        """Return the file system's `history`. Raises DeletionPausedError after a rescue, or if the MDS cannot tell."""
+        """Check that the gate is open, and return the file system's `history`, a number that each rescue changes.
+
+        Raises:
+            DeletionPausedError: A rescue is not accepted or is newer than the session, or the MDS does not answer.
+        """
         asked_at = self._cluster.clock.monotonic()
         request = pb.NameRequest(name=self._session.filesystem.name)
         try:
             found = await self._cluster.mds.filesystems.Get(request, timeout=_MDS_TIMEOUT)
         except CurveError as error:
             raise DeletionPausedError from error
-        # A session from before an accepted rescue may act on what that has lost. The worker is about to replace it.
+        # `rescued_ms` is set until the rescue is accepted. Even afterwards, a session that is older than the rescue
+        # may act on changes that were lost. The worker is about to replace such a session.
         if found.rescued_ms or found.history != self._session.filesystem.history:
             self._open_until = -math.inf
             raise DeletionPausedError

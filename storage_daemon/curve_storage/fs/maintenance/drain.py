@@ -8,9 +8,9 @@
 The metadata of files is neither read nor changed. The only state is the store table, and a change of it is refused if
 another has come first, so a crash, a second worker or a cancelled drain does no harm.
 
-A rescue of the target's volume can lose copies, or only their data, which no listing shows. After a rescue,
-`Drain.repair_copies` must therefore run before the next step. Step 3 repeats it, because the administrator can repair
-either store in between.
+A rescue of the target's volume can lose copies. It can also lose the data of a copy that is still listed, which step 2
+would not notice. After a rescue, `Drain.repair_copies` must therefore run before the next step. Step 3 runs it again,
+because the administrator can repair either store in between.
 
 The *store table* lists the object stores of a file system, each with its phase. Step 2 changes the phase from DRAINING
 to MOVED, after which reads of the store's ID go to the target. Step 3 changes it to REMOVED. A *session* is a mount or
@@ -83,7 +83,8 @@ class Drain:
         """Read every copy, and replace those that are missing or corrupt with their originals. Raises as `advance`."""
         source = self._stores.client(self._source)
         if self._table.entries[self._source].phase is StorePhase.MOVED and not await self._has_source_marker():
-            # With its marker back, a store that has been emptied can be told from one that is down.
+            # An interrupted step 3 may have deleted the marker, without which an object server reports an outage. Put
+            # it back, so that a source that has been emptied can be told from one that is down.
             await source.prepare()
             await source.put(MARKER_NAME, self._stores.marker(self._source))
         await self._check_stores()
@@ -144,10 +145,12 @@ class Drain:
 
     async def _delete_originals(self) -> None:
         await self._stores.check(self._target)
+        # The marker may be missing. The call is made only for its error, which prevents emptying another store.
         await self._has_source_marker()
-        # `history` is 0 until disks are lost. A rebuild of the source can bring objects back, and a repaired marker can
-        # make an empty target look intact. Reading the copies is of no use until the rescue is accepted.
+        # `history` is 0 until disks are lost. After that, check the copies again, because the administrator may have
+        # rebuilt the source, which can bring objects back, or repaired the marker of a target that is empty.
         if self._stores.filesystem.history:
+            # This raises until the rescue is accepted, which saves reading all copies in vain.
             await self._stores.before_deletion()
             await self.repair_copies()
         await self._stores.before_deletion()

@@ -323,13 +323,18 @@ class CacheHolders:
             self._answer_poll(session)
 
     def _hold_open_files(self, session: int, query: WatchInvalidations) -> tuple[int, bool]:
-        """Renew or replace a mount's list of open files. Return the list's number, and whether there was a gap."""
+        """Renew or replace a mount's list of open files. Return the list's number, and whether there was a gap.
+
+        A mount sends the list (`open_inos`) only when it has changed. Otherwise it repeats the number that the last
+        reply has given to the list (`open_list`). The number 0 in a reply means that this leader has no valid list.
+        """
         if not query.open_list and query.open_inos is None:
             return 0, False
         holder = self._hold(session, inos=())
         files = holder.open
         is_held = self._now() < files.until
-        has_gap = not (is_held and query.term == self._term and query.open_list == files.number != 0)
+        is_known_list = query.term == self._term and files.number != 0 and query.open_list == files.number
+        has_gap = not (is_held and is_known_list)
         if query.open_inos is not None:
             # After a gap this may be a delayed duplicate, which must not remove the files of a newer list.
             files.inos = files.inos.union(query.open_inos) if has_gap and is_held else frozenset(query.open_inos)
@@ -402,6 +407,7 @@ class CacheHolders:
         invalidation.timer.cancel()
         self._counts[outcome] += 1
         if outcome == "expired":
+            # The mount may have missed the change. This makes the reply to its next poll report a gap.
             holder.open.number = 0
         for callback in invalidation.waiting:
             callback()

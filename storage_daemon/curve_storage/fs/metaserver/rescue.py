@@ -1,4 +1,8 @@
-"""Build the Raft commands with which the survivor of a rescue ends the sessions of its partitions."""
+"""Build the Raft commands with which the survivor of a rescue ends the sessions of its partitions.
+
+In a *rescue*, the MDS orders one replica, the *survivor*, to continue a copyset that has lost its majority. That
+replica may lack changes that mounts rely on, so each partition gets a `ResumeAfterRescue`, which ends their sessions.
+"""
 
 from collections.abc import Mapping
 
@@ -15,7 +19,9 @@ def build_commands(
 ) -> list[tuple[bytes, bytes]]:
     """Return the header and the payload of a command for each partition of the copyset that an order rescues."""
     group = group_id(order.pool_id, order.copyset_id)
-    # The MDS lacks the partitions that are newer than its metadata, and the database those that are only in the log.
+    # Take the partitions from both the replica's database and the order, because either can lack some. The order lacks
+    # those that are newer than the MDS's metadata, and the database those whose creation is still only in the Raft log.
+    # The key is (file system ID, partition number), and the value has the mounts that the order names.
     mounts: dict[tuple[int, int], list[int]] = {
         (each.filesystem, each.number): [] for each in iter_partitions(machines[group].kv_store)
     }

@@ -81,7 +81,9 @@ def _mount_of(request: Request) -> int:
 
 def _reply(request: Request, holders: CacheHolders, session: int, command: Command, result: bytes) -> None:
     """Send the reply to a command that has been applied, and that the other mounts have acknowledged."""
-    # A mount that had only just opened the file has now reported it, in the poll that acknowledged the invalidation.
+    # Check again whether the file is open elsewhere. A mount that had only just opened it when the command was proposed
+    # has reported that by now, in the poll that acknowledged the invalidation. EBUSY makes the sender return the
+    # delegation.
     if isinstance(command, AcquireDelegation) and holders.is_open_elsewhere(command.session, command.ino):
         result = encode(Reply(errno.EBUSY))
     # A mount without open files does not poll. It can still have a delegation, if creating a file has failed halfway.
@@ -173,7 +175,8 @@ class MetaService:
         machine = self._machine(header.group)
         if not machine.cache_holders(header).is_open_elsewhere(header.session, command.ino):
             return False
-        # If this is the retry of a command that has been applied, the sender must be told to return the delegation.
+        # If the file is delegated, this may be the retry of a command that has been applied. A plain refusal would hide
+        # that from the sender, so the command goes on, and `_reply` tells the sender to return the delegation.
         inode = machine.inspect(header, lambda partition: partition.peek(command.ino))
         return inode is not None and not inode.delegated_to
 

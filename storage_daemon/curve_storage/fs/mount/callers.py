@@ -50,7 +50,8 @@ class Caller:
         return self._has_on_node(_CAP_SYS_ADMIN)
 
     def _has_on_node(self, capability: int) -> bool:
-        # Without privileges on the node, no other user namespace than the initial one can have all IDs.
+        """Return whether the process has a capability on the node, and not only within a container's user namespace."""
+        # A namespace that has all user IDs counts as the node's, because creating another one takes privileges there.
         return bool(self.capabilities & capability) and self.users == (_ALL_USERS,)
 
 
@@ -59,7 +60,7 @@ def identify(request: Request) -> Caller:
     if request.uid != abi.INVALID_UID:
         # The request does not have the capabilities, so root is assumed to have all, and other users none.
         return Caller(request.uid, ~0 if request.uid == 0 else 0, (_ALL_USERS,))
-    # The ID is 0, which /proc does not have, for a process outside the PID namespace of the volume host.
+    # A process outside the PID namespace of the volume host has the PID 0, for which /proc has no directory.
     process = Path(f"/proc/{request.pid}")
     try:
         return parse_credentials((process / "status").read_bytes(), (process / "uid_map").read_bytes())

@@ -4,11 +4,11 @@ The leader of a partition delays its reply to a change until every mount that ma
 an *invalidation*. A mount gets those through a long poll, which it keeps open only while its kernel may cache something
 from that partition: while a file is open there, and until HOLD_SECONDS after its last request or the last poll that
 named an inode. The leader numbers its invalidations, and each poll acknowledges those that have been received, except
-for the inodes that it lists as unfinished:
+for the inodes that it lists as unfinished. For example, invalidation 1 is for inode 7, and invalidation 2 for inode 8:
 
-    Poll    number=0                    Reply    number=1, attributes=[7, 8]
-    Poll    number=1, unfinished=[8]    The change of inode 7 can complete.
-    Poll    number=1                    The change of inode 8 can complete.
+    Poll    number=0                    Reply    number=2, attributes=[7, 8]
+    Poll    number=2, unfinished=[8]    The change of inode 7 can complete.
+    Poll    number=2                    The change of inode 8 can complete.
 
 A poll also has the list of open files if that has changed. The mount *revalidates* such a file when it is invalidated,
 which drops its pages if the content has changed. After a *gap* in the polls, or a change of leader, it revalidates all.
@@ -133,7 +133,8 @@ class InvalidationPoller:
         if open_inos or query.open_inos is not None:
             query.open_list = state.open_list
         reply = await self._metadata.query_partition(partition_ino, query)
-        # The leader has renewed all holds of this mount, and a change would wait for them to expire if nobody polled.
+        # Such a poll makes the leader assume for another HOLD_SECONDS that this mount caches its inodes. Keep polling
+        # for that time, because a change would otherwise wait until it is over.
         if query.open_list or query.open_inos is not None or late_inos or unfinished:
             self.watch(partition_ino)
         state.open_list = reply.open_list
@@ -161,12 +162,13 @@ class InvalidationPoller:
             # `attributes` are the changed inodes, and `names` those whose cached names may no longer be valid.
             remaining = {*reply.attributes, *reply.names}
             started[self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))] = remaining
-        suspects = {ino for ino in reply.attributes if self._files.has_kernel and ino in self._files.files}
-        # Without a list at the leader, a further change could be missed after the revalidation. The next poll sends it.
+        to_revalidate = {ino for ino in reply.attributes if self._files.has_kernel and ino in self._files.files}
+        # After a gap, revalidate all open files, but only once the leader has their list, which the next poll sends if
+        # necessary. Until then, the mount could miss a change that follows the revalidation.
         if reply.has_gap and reply.open_list:
-            suspects |= open_inos
-        if suspects:
-            started[self._files.start(self._revalidate(suspects, reply.ranges))] = suspects
+            to_revalidate |= open_inos
+        if to_revalidate:
+            started[self._files.start(self._revalidate(to_revalidate, reply.ranges))] = to_revalidate
         return started
 
     async def _revalidate(self, remaining: set[int], ranges: list[ChangedRange]) -> None:

@@ -72,10 +72,12 @@ class Publisher:
     async def _select_below(self, directory: Inode, files: list[OpenFile]) -> list[int]:
         """Return those of the files that are below a directory, or all if finding that out is not worthwhile.
 
-        Writing back a mapping empties the file's page cache, which an unrelated database should be spared.
+        Writing back a mapping empties the file's page cache, which should not happen to a database elsewhere in the
+        quota directory. But finding out means listing the tree. So the listing is given up when it has cost as much as
+        fetching the files again would.
         """
         inos = {file.ino for file in files}
-        # A data process does not know the inodes of the files that it has taken over.
+        # The size of a file is unknown if an earlier data process has opened it, and this one has not used it yet.
         known = [file.local_view(file.content.inode) for file in files if file.content.inode is not None]
         budget = min(sum(inode.size for inode in known) // _BYTES_PER_ENTRY, _MAX_LISTED_ENTRIES)
         if not budget:
@@ -100,7 +102,8 @@ class Publisher:
 
     async def _is_file_in(self, ino: int, quota_dir: int) -> bool:
         """Return whether an inode is an existing file of a quota directory."""
-        # One tenant's failed files must not cost the others a query for each rename.
+        # Skip an inode that is known to be elsewhere or gone. Otherwise one tenant's files with lost writes would cost
+        # the other tenants a query for each rename.
         if self._quota_dirs.get(ino, quota_dir) != quota_dir:
             return False
         inode = (await self._metadata.query(ino, PeekInode(ino))).inode

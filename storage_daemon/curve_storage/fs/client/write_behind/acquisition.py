@@ -113,7 +113,10 @@ class LeaseAcquirer:
                 self.walks.on_subdirectory_changed(inode.parent, self._clock.monotonic())
 
     def _plan_ahead(self, walked: EntryName | None) -> LeaseAhead | None:
-        """Return the entries to lease in advance. A lease that has ended no longer counts as a reason for any."""
+        """Return the entries to lease in advance, if the command is part of a walk.
+
+        Their number depends on how many of the inodes in the current leases the mount has really changed.
+        """
         if walked is None:
             return None
         copies = [lease.inodes for lease in self._leases.all if not lease.ending]

@@ -20,7 +20,10 @@ MAX_PAUSE_SECONDS: Final = 2.0
 MIN_CHANGED_INODES: Final = 4
 """The number of acquired inodes that must have been changed before any are leased in advance."""
 AHEAD_PER_CHANGED_INODE: Final = 16
-"""How many inodes each further one allows to be leased in advance. This bounds the work that wrong guesses cause."""
+"""From then on, each changed inode allows this many unchanged ones to be leased. This bounds the cost of wrong guesses.
+
+For example, 5 changed inodes allow 2 * 16. If 10 leased inodes are still unchanged, 22 more may be leased.
+"""
 _MAX_TRACKED_DIRECTORIES: Final = 1024
 
 

@@ -57,7 +57,9 @@ def check_former_holder(partition: Partition, ino: int, session_id: int) -> None
 
 
 def _awaits_former_holder(partition: Partition, inode: Inode) -> bool:
-    # A later holder does not wait, because the former one's writes wait for it.
+    """Return whether changes of a file must wait for the writes of the mount from which its delegation was revoked."""
+    # Another mount may have got the delegation while the former holder was out of contact. The new holder must not wait
+    # for the former one's writes, because its own delegation blocks them.
     return inode.revoked_from != 0 and not inode.delegated_to and _is_in_contact(partition, inode.revoked_from)
 
 
@@ -71,9 +73,11 @@ def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
     inode = partition.inode(request.ino)
     if not inode.is_file:
         fail(errno.EINVAL)
+    # Refuse a mount whose delayed writes are outdated, because a new delegation would let it commit them.
     if request.has_delayed_writes and not inode.accepts_delayed_writes(request.session):
         return InodeReply()
     if not inode.delegated_to:
+        # This clears `revoked_from` if it names the same mount.
         inode.end_delegation(request.session)
         inode.delegated_to = request.session
         partition.mark_changed(inode)
@@ -92,7 +96,8 @@ def return_delegation(partition: Partition, request: ReturnDelegation) -> InodeR
 def describe(partition: Partition, request: RecallDelegation) -> DelegationReply:
     """Return whether a mount has yet to return a file's delegation, and whether that can be revoked."""
     inode = partition.peek(request.ino)
-    # Under a write lease, the sender must recall that first. It finds this out when it repeats its request.
+    # If the inode is under a write lease, the sender must recall the lease first. Report the delegation as returned, so
+    # that the sender repeats its original request and runs into the lease.
     if inode is None or inode.lease in partition.state.leases:
         return DelegationReply()
     if inode.delegated_to == request.holder:

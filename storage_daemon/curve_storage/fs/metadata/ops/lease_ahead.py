@@ -112,7 +112,8 @@ class _NeighborSearch:
             inode = self._peek(ino)
             if inode is None or (inode.is_directory and not self._is_recursive):
                 continue
-            # The walk has come from this side, so the trees beyond this one are probably finished.
+            # A directory that the lease already has shows that the walk has come from this side. The entries beyond it
+            # are probably finished.
             if inode.is_directory and inode.lease == self._lease:
                 return
             parent, position = keys.unpack(key, 2)

@@ -155,7 +155,8 @@ async def rebuild(
     entries: list[tuple[int, str, IndexEntry]] = []
     with suppress(Corruption):
         entries, _ = await _read_index(blocks, where, layout)
-    # The copies go first, because an interrupted rebuild leaves no index, and the next one finds only footers.
+    # Copy before the old index is replaced. An interrupted rebuild leaves no index, and the next one finds only the
+    # objects that have a footer.
     copies = await _copy_unselected(device, superblock, epoch, entries, found)
     found += copies
     report.objects = len(found)
@@ -194,8 +195,10 @@ async def _copy_unselected(
 ) -> list[Footer]:
     """Copy each intact object of the old index that is not among `found` to unused blocks, and return the new footers.
 
-    A rescue can lose the footer of an object, but neither its data nor its entry in the index. The footer's block can
-    even hold another object, and either one may be the deleted one. The old index remains valid. Raises NoSpace.
+    A rescue may lose the footer of an object while its data and its entry in the index survive. The footer cannot be
+    rewritten in place, because its block may hold another object, and nothing tells which of the two was deleted.
+
+    The copies use no block of the old index's objects, so that index remains valid. Raises NoSpace.
     """
     unit = superblock.layout.unit
     selected = {(each.namespace, each.name) for each in found}
@@ -206,6 +209,7 @@ async def _copy_unselected(
     for namespace, name, entry in entries:
         if (namespace, name) in selected or not await _is_intact(device, entry):
             continue
+        # Round up to whole allocation units.
         count = -(-footer.blocks_needed(entry.size, name, extent_count=1) // unit) * unit
         start = _take_blocks(gaps, count)
         if start is None:
