@@ -110,8 +110,8 @@ class ClusterHealth:
         Without a `survey`, the copysets are examined at once, which can block the event loop of a large cluster.
 
         A restore, lost or outdated metadata, and a leader that still lacks reports are each returned as the only
-        reason, because the other checks would then judge incomplete information. Rescued data needs no reports, so
-        such a leader still returns that.
+        reason, because the other checks would then judge incomplete information. The exception is `data_rescued`,
+        which depends only on the records, and so is returned even while reports are lacking.
         """
         context = self._context
         now = context.clock.monotonic()
@@ -119,7 +119,7 @@ class ClusterHealth:
         if only_reason := self._check_metadata():
             return [only_reason]
         if collecting := _check_reports(context, in_use, now):
-            # Without this reason, the operator would take a rescue for accepted, and let snapshots expire.
+            # Without `data_rescued`, the operator would take a rescue for accepted, and let snapshots expire.
             return [collecting, *(with_store_users(context.tables, each) for each in _check_rescued_data(context))]
 
         survey = survey or self._surveyor.take_at_once()

@@ -280,7 +280,8 @@ class LeaderTerm:
         self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.purger.limit_trashed_segments))
         self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
         self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, self._replace_isolated_leaders))
-        # A restore waits for copysets that only a rescue can bring back, and the confirmation waits for the restore.
+        # During a restore, the rescue must not wait for the confirmation of the metadata. The confirmation waits for
+        # the restore, which may be waiting for copysets that only a rescue can bring back.
         is_restoring = self.restore.running
         self._spawn(self._loop("rescue", RESCUE_INTERVAL, self.rescue.run_once, unconfirmed=is_restoring))
 

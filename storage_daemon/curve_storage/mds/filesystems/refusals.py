@@ -1,4 +1,7 @@
-"""Remember the databases and directories that mounts were refused because another has them, for the CSI controller.
+"""Collect the reports of mounts that were refused access because another mount has it, for the CSI controller.
+
+Only one mount at a time may use an SQLite or LMDB database, or the directory of a ReadWriteOnce volume. A mount that is
+refused reports that (see `fs.mount.refusals`), and the CSI controller turns the reports into Kubernetes events.
 
 Nothing is stored in etcd, because a mount repeats its report for as long as a program or the kubelet keeps trying.
 """

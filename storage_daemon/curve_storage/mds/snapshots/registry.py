@@ -253,7 +253,8 @@ class Snapshots:
         where = self._tables.path(entry)
         # If the metadata was restored without lost disks, the volume's records may lack segments or snapshots.
         restore_findings.check_nothing_missing(self._tables, "take a snapshot")
-        # The new cut could be the first to reach the survivor of a rescue, without the snapshot of a missed clone.
+        # The replica from which a rescue continues may have missed a clone of this volume. If the new cut reached it
+        # first, it could no longer take the older snapshot that the clone needs, and the clone would read as zeros.
         check_repaired(self._tables, entry)
         # Only the replication that holds a standby volume may take snapshots of it.
         if holder is None:

@@ -43,12 +43,15 @@ def find_volume_losses(tables: Tables, copysets: Set[CopysetKey]) -> list[Volume
 
 
 def _measure(tables: Tables, entry: EntryRecord, copysets: Set[CopysetKey]) -> VolumeLoss:
+    """Return what a volume loses with these copysets."""
     segments = tables.segments_of(entry.id)
-    first_sn = min((each.born for each in segments.values() if has_chunks_in(each, copysets)), default=None)
+    # A present segment is part of all snapshots from the number `born` on. A *held* segment, which a rollback has
+    # replaced, is part of only those before the rollback.
+    first_affected_sn = min((each.born for each in segments.values() if has_chunks_in(each, copysets)), default=None)
     held = [each for each in tables.held.get(entry.id, {}).values() if has_chunks_in(each.segment, copysets)]
 
     def lacks_data(sn: int) -> bool:
-        return (first_sn is not None and sn >= first_sn) or any(each.belongs_to(sn) for each in held)
+        return (first_affected_sn is not None and sn >= first_affected_sn) or any(each.belongs_to(sn) for each in held)
 
     snapshots = tuple(each.name for each in tables.snapshots_of(entry.id) if not each.hidden and lacks_data(each.sn))
     chunks = sum(count for key, count in segments.count_chunks().items() if key in copysets)
@@ -81,7 +84,10 @@ def check_not_lost(tables: Tables, segments: VolumeSegments, volume: int, action
 
 
 def with_successors(tables: Tables, segment: SegmentRecord) -> SegmentRecord:
-    """Return a segment that names the successor of each lost copyset instead, as far as there are successors."""
+    """Return a copy of a segment in which each lost copyset is replaced with its successor, if it has one yet.
+
+    The *successor* is the empty copyset that the pool gets in place of a lost one. It may have been lost in turn.
+    """
 
     def find_successor(copyset: int) -> int:
         while (lost := tables.lost_copysets.get((segment.pool, copyset))) is not None and lost.successor:

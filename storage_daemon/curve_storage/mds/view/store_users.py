@@ -10,17 +10,22 @@ from curve_storage.objectstore.location import server_of
 
 
 def find_store_users(filesystems: Collection[FilesystemRecord], volume: EntryRecord) -> set[str]:
-    """Return the names of the file systems that may have objects in a volume. One without an object store has none.
+    """Return the names of the file systems that may have objects in a volume.
 
-    The volume's label has the form FILESYSTEM[.NUMBER], and names the file system for which it was made. Others use it
-    too if they share an object server with that one. If the label names no file system, any of them may use it.
+    A volume that holds an object store has a label of the form FILESYSTEM[.NUMBER], such as "shared.2". It names the
+    volume's *owner*, the file system for which it was made. The result is:
+
+    - the owner, and the file systems that share an object server with it;
+    - all file systems, if the label names none that exists;
+    - none, if the volume has no such label.
     """
     if (label := volume.labels.get(VOLUME_LABEL)) is None:
         return set()
     owners = [each for each in filesystems if each.name in (label, re.sub(r"\.\d+$", "", label))]
     servers = {server for each in owners for server in _list_servers(each)}
     sharing = [each for each in filesystems if not servers.isdisjoint(_list_servers(each))]
-    return {each.name for each in owners + sharing or filesystems}
+    users = [*owners, *sharing] if owners else filesystems
+    return {each.name for each in users}
 
 
 def _list_servers(filesystem: FilesystemRecord) -> list[str]:

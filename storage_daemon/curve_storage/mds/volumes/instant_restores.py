@@ -45,7 +45,10 @@ class RestoreProgress:
 
 
 def find_first_segments(segments: Iterable[SegmentRecord]) -> dict[int, SegmentRecord]:
-    """Return the segments that a restore fills: at each index, the oldest of a volume's present and held ones."""
+    """Return the segments that a restore fills, by index: the oldest of the given ones, which has the lowest chunk IDs.
+
+    Pass a volume's present segments and its *held* ones, which a rollback has replaced.
+    """
     first: dict[int, SegmentRecord] = {}
     for segment in segments:
         first[segment.index] = min(first.get(segment.index, segment), segment, key=lambda each: each.first_chunk)
@@ -111,12 +114,16 @@ class InstantRestores:
         """Allocate the segments that a restore has yet to reach, because a snapshot includes only existing ones."""
         entry = self._tables.entries.get(volume)
         if entry is not None and entry.pending_restore is not None:
+            # `segments` is a bitmap, with one bit for each segment.
             async for index in cooperatively(range(8 * len(entry.pending_restore.segments))):
                 if entry.pending_restore.covers(index) and index not in self._tables.segments_of(volume):
                     await self.segment(volume, index * SEGMENT_SIZE, timeout)
 
     async def segment_to_fill(self, volume: int, offset: int, timeout: float) -> SegmentRecord:
-        """Return the first segment that a volume has had at `offset`. A rollback replaces it by a clone of it."""
+        """Return the segment at `offset` that the restore must fill, which is the first that the volume had there.
+
+        After a rollback, the volume's present segment is a clone that reads from that one.
+        """
         present = await self.segment(volume, offset, timeout)
         check_repaired(self._tables, self.find(volume))
         replaced = (each for each in self._tables.held_segments(volume) if each.index == present.index)
@@ -145,8 +152,8 @@ class InstantRestores:
     ) -> EntryRecord:
         """Record the progress or the end of a restore, and return the volume.
 
-        The end is ignored if `rescued_epoch`, which the volume had before the copy, has changed. The rescue may have
-        lost blocks that the copy had already checked.
+        `rescued_epoch` is the value that the volume had before the service began to copy. If it has changed, a rescue
+        may have lost blocks that the service had already checked, so `finished` is ignored.
         """
         context = self._context
         if (entry := self.find(volume)).pending_restore is None:

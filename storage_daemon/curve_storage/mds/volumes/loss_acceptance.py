@@ -3,7 +3,8 @@
 The new chunks keep their IDs, and are allocated in the *successors* of the lost copysets (see
 `topology.lost_copysets`). A segment is stored only after that, so an interrupted request can be repeated.
 
-The volume's snapshots share its chunks, and get the zeros too. A clone has its own, and is accepted separately.
+The volume's snapshots share its chunks, and get the zeros too. That includes its *held* segments, which a rollback has
+replaced and which are kept for snapshots. A clone has its own chunks, and its loss is accepted separately.
 """
 
 from msgspec.structs import replace
@@ -47,14 +48,16 @@ class LossAcceptance:
             if not present and not held:
                 return
             self._check_may_accept(entry)
-            zeros = LostRanges.parse(entry.labels.get(LOST_LABEL, "")) | LostRanges.of(
-                list_lost_ranges(tables, present)
-            )
+            # A label tells users which ranges were replaced with zeros, now or earlier.
+            earlier_zeros = LostRanges.parse(entry.labels.get(LOST_LABEL, ""))
+            zeros = earlier_zeros | LostRanges.of(list_lost_ranges(tables, present))
             present = [with_successors(tables, each) for each in present]
             held = [replace(each, segment=with_successors(tables, each.segment)) for each in held]
+            # A held segment is *retired* once its copysets have discarded the data that no snapshot includes.
             retired = [each.segment for each in held if each.retired]
             others = [*present, *(each.segment for each in held if not each.retired)]
             copysets = {key for each in (*retired, *others) for key, _ in count_chunks(each.pool, each.copysets)}
+            # A lost copyset is still named if it has no successor yet.
             if not lost.isdisjoint(copysets):
                 raise FailedPrecondition(
                     f"cannot accept the loss yet: pool {entry.pool} has too few disks to replace its lost copysets",
@@ -65,8 +68,9 @@ class LossAcceptance:
                 entry = replace(entry, labels=entry.labels | {LOST_LABEL: str(zeros)})
                 await context.state.commit(entry)
             await self._segments.prepare_copysets(entry, sorted(copysets), timeout)
-            # The generation makes a restore of the metadata prefer the new chunks to those that an older backup names.
-            # A retired segment gets none, because it would then look newer than the one that has replaced it.
+            # A chunk's *generation* orders its allocations. A new one makes a restore of the metadata prefer the new
+            # chunks to those that an older backup names. A retired segment gets none, because it would then look newer
+            # than the segment that has replaced it.
             await self._allocations.announce(volume, retired, timeout)
             await self._allocations.announce(volume, others, timeout, generation=await chunk_ids.reserve(context))
             await context.state.commit_in_batches([*present, *held])

@@ -1,7 +1,9 @@
 """Look up the segments of volumes, and allocate them on first write.
 
-A segment's *index* is its position in the volume, in GiB. Lost disks may have held segments that restored metadata
-lacks. "Not allocated", which a client reads as zeros, is then not answered until an administrator has accepted that.
+A segment's *index* is its position in the volume, in GiB. A client reads an unallocated segment as zeros.
+
+If the metadata was restored while disks were lost, it may lack segments that were on those disks. Looking up an
+unallocated segment then fails instead, until an administrator has accepted the possible loss.
 
 A volume's *epoch* increases when it passes to another node. To *fence* is to tell copysets the epoch, after which they
 reject the writes of earlier ones.

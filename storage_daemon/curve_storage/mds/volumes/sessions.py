@@ -96,7 +96,8 @@ class Sessions:
         return [each for each in sessions if each.write and not self._is_outdated(each, entry)]
 
     def _with_lost_writer(self, entry: EntryRecord) -> EntryRecord:
-        # The second lifetime of a token allows for chunkservers whose clocks are behind.
+        """Return the volume, marked as having no content version for as long as a lost writer's token may be valid."""
+        # Twice the lifetime of a token allows for chunkservers whose clocks are behind.
         until_ms = self._context.now_ms() + int(2 * self._context.config.token_ttl * 1000)
         return msgspec.structs.replace(entry, lost_writer_until_ms=until_ms)
 
@@ -198,8 +199,8 @@ class Sessions:
                     todo="Stop using this session, and reopen the volume on the node that should use it",
                 )
             if not self._is_outdated(session, entry):
-                # A writer that returns may write and close between two readings of the content version, which would
-                # then be equal.
+                # A writer that returns keeps its generation. If it wrote and closed the volume between two readings of
+                # the content version, both would be equal. It therefore counts as lost again.
                 changed = [self._with_lost_writer(entry)] if session.write else []
                 await self._context.state.commit(*changed, session)
         if self._is_outdated(session, entry):
