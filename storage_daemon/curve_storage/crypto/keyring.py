@@ -80,6 +80,7 @@ def merge(own: Keyring, other: Keyring) -> Keyring:
     to get a key back therefore never makes that key active again.
     """
     present = set(own.fingerprints.values())
+    # These are the keys that `own` lacks. If it uses the name of one for another key, the fingerprint becomes the name.
     added = {
         other.fingerprints[name] if name in own.keys else name: key
         for name, key in other.keys.items()
@@ -87,8 +88,10 @@ def merge(own: Keyring, other: Keyring) -> Keyring:
     }
     lost = tuple(each for each in own.lost if each not in other.fingerprints.values())
     new_active = next((name for name, key in added.items() if key == other.keys[other.active]), None)
+    # A rotation adds a new active key, and keeps the former one.
     if new_active and own.keys[own.active] in other.keys.values():
         return Keyring(new_active, own.keys | added, lost)
+    # The added keys come first, so that they count as the oldest.
     return Keyring(own.active, added | own.keys, lost)
 
 

@@ -27,7 +27,7 @@ class LostRanges:
 
     @classmethod
     def of(cls, ranges: Iterable[range]) -> LostRanges:
-        """Return the union of ranges, which may overlap."""
+        """Return the union of ranges, which may overlap, with the closest ones joined if there are too many."""
         ordered = sorted(filter(None, ranges), key=lambda each: each.start)
         if not ordered:
             return cls()
@@ -37,7 +37,9 @@ class LostRanges:
             if each.start > end:
                 gaps.append(range(end, each.start))
             end = max(end, each.stop)
-        widest = sorted(sorted(gaps, key=len, reverse=True)[: MAX_RANGES - 1], key=lambda gap: gap.start)
+        # Keep only the widest gaps. The result is the ranges between them.
+        widest = sorted(gaps, key=len, reverse=True)[: MAX_RANGES - 1]
+        widest.sort(key=lambda gap: gap.start)
         starts = [ordered[0].start, *(gap.stop for gap in widest)]
         stops = [*(gap.start for gap in widest), end]
         return cls(tuple(map(range, starts, stops, strict=True)))

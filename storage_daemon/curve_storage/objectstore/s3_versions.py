@@ -1,7 +1,8 @@
 """List and copy the earlier versions of the objects in a versioned S3 bucket.
 
-The S3 library of `s3` cannot list versions, so this module signs these two kinds of requests itself (AWS Signature
-Version 4). It therefore needs an access key, and cannot use a workload identity.
+The S3 library that `objectstore.s3` uses cannot list versions. This module therefore sends and signs its requests,
+ListObjectVersions and CopyObject, itself (AWS Signature Version 4). It needs an access key for that, and cannot use a
+workload identity.
 """
 
 import asyncio
@@ -90,7 +91,7 @@ class VersionedBucket:
             for version in versions:
                 by_name.setdefault(version.name, []).append(version)
             is_truncated = page.findtext("{*}IsTruncated") == "true"
-            # The versions of an object may continue on the next page.
+            # Hold back the objects on this page unless it is the last, because their versions may continue on the next.
             incomplete = {each.name for each in versions if is_truncated}
             for name in sorted(by_name.keys() - incomplete):
                 yield by_name.pop(name)
@@ -99,6 +100,7 @@ class VersionedBucket:
             key = page.findtext("{*}NextKeyMarker", "")
             markers = {"key-marker": unquote_plus(key) if is_encoded else key}
             markers["version-id-marker"] = page.findtext("{*}NextVersionIdMarker", "")
+            # The same markers as in the last request would make this loop run forever.
             if markers.items() <= query.items():
                 raise Unavailable("the store repeats a page of a listing", where=self.where, todo="Check the store")
             query |= markers

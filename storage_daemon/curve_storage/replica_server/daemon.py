@@ -379,7 +379,8 @@ class ReplicaDaemon:
             finally:
                 self._notifying.discard(member_id)
 
-        # Other lost members and old clients also know it only by the address that it had.
+        # The member may have returned under a new address, which is not known here. The former address is enough,
+        # because other lost members and old clients know only that one too.
         if member_id not in self._notifying and (address := self.address_book.address(member_id)):
             self._notifying.add(member_id)
             self.start(notify(address))

@@ -4,8 +4,9 @@ TCP between two pods on a node must be encrypted, because a third pod can interc
 socket* cannot be intercepted, because only root and the server's user can connect to it. Both ends still authenticate
 each other with a TLS handshake, and then continue as described in `cleartext`.
 
-A client does not know the servers' user, so it cannot check the owner of the directory. That owner can put a socket of
-its own there, but can relay it only to a TCP port, where the connection stays encrypted.
+A client does not know which user the servers run as, so it cannot check who owns the directory of the sockets. A
+hostile owner could put its own socket there, and relay the connection to a server in order to read along. But it can
+reach only the server's TCP port, and a connection that is relayed there stays encrypted.
 
 The name of a socket is the TCP address of its server, which is all that a client knows of it. A client that finds no
 working socket of that name uses TCP. Nothing here creates the directory: if it does not exist, there are no sockets.

@@ -18,10 +18,14 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
 
 MIN_SILENCE_SECONDS: Final = 30.0
-"""A mount renews its token at least every ten seconds. One that does so runs on another machine with this name."""
+"""How long a mount must have been silent before it is released.
+
+A running mount contacts the MDS at least every ten seconds. If such a mount has no state here, it runs on another
+machine with the same node name, and must be left alone.
+"""
 _INTERVAL: Final = 5.0
 _MAX_LISTINGS: Final = 24
-"""Enough for a dead mount to be silent for long enough, even if a new MDS leader restarts the count."""
+"""How often the mounts are listed. A dead one reaches MIN_SILENCE_SECONDS, even if a new MDS leader counts from 0."""
 _MAX_RETRY_INTERVAL: Final = 60.0
 
 _log = logs.get("mounts")
@@ -30,7 +34,8 @@ _log = logs.get("mounts")
 async def release_forgotten_mounts(config: VolumeHostConfig, mds: Callable[[], MdsClient]) -> None:
     """Release the silent mounts without a state directory that this node had when the volume host started.
 
-    Watching a mount that keeps renewing its token ends after two minutes, so that a later outage does not release it.
+    This ends after two minutes at most. A mount that is still running by then belongs to another machine, and must not
+    be released if it falls silent later, during an outage.
     """
     candidates: set[int] | None = None
     listings = 0
