@@ -53,9 +53,9 @@ _COLUMNS = (
 )
 _DAY_SECONDS = 86400.0
 _PROVISIONER = "volume.kubernetes.io/storage-provisioner"
-"""The provisioner ignores a PVC that lacks this annotation, so the command sets it together with the retry.
+"""The provisioner ignores a PVC that lacks this annotation, so `_provision` sets it together with RETRY_ANNOTATION.
 
-Kubernetes does not set it while it sees a spare PersistentVolume, even one that it may not bind.
+Kubernetes normally sets it, but not while it sees a spare PersistentVolume, even one that it may not bind.
 """
 _UNPROTECTED = (
     "Warning: replicated PVCs are not protected from deletion, which needs the Helm value "
@@ -136,7 +136,8 @@ class _Operation:
     def bind_claims(self, user: Kubectl, point: str | None) -> None:
         """Create the missing PVCs of the replication or of a drill, wait until they are bound, and print the result.
 
-        `point` is the time of the block PVCs' data, and is only printed.
+        `user` is a client for the namespace of the PVCs. `point` is the time of the block PVCs' data, and is only
+        printed.
 
         Raises:
             FailedPrecondition: Some PVCs cannot be bound. All others are.
@@ -149,6 +150,8 @@ class _Operation:
             claims = {each.name: each for each in user.list(PersistentVolumeClaim)}
             pending = []
             for entry in entries:
+                # An interrupted command may have created the PVC, but still be the manager of its fields. Release them,
+                # or a later server-side apply by Helm or Argo CD would conflict.
                 if entry.name in claims and recreate.needs_handover(claims[entry.name]):
                     recreate.hand_over(user, entry.name)
                 if entry.state == "Reserved" and not entry.message and entry.name not in failures:
@@ -165,6 +168,7 @@ class _Operation:
                 break
             self._report_events(user, [claims[name] for name in pending if name in claims])
             self._pause(f"waiting for the PVCs {names.abbreviate(pending)}")
+        # Show each failure as the message of its entry, unless the PVC has been bound after all.
         entries = [
             each.model_copy(update={"message": failures.get(each.name, each.message)})
             if each.state != "Bound"
@@ -258,7 +262,7 @@ class _Operation:
         messages = {each.involved_object.uid: each.message for each in events}
         for claim in claims:
             message = messages.get(claim.uid, "").rpartition("desc = ")[2]
-            # That refusal is from before the promotion.
+            # Skip an event which says that this site is not the primary, because it is from before the promotion.
             if message and NOT_PRIMARY not in message:
                 self._report(f"{claim.name}: {message}")
 

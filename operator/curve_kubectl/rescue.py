@@ -94,7 +94,7 @@ def wait_for_mds(kubectl: Kubectl, lost: Collection[str], *, is_confirmed: bool,
             raise
         except CurveError as error:
             message = error.what
-        # The status is read again each time, because the operator itself may have been on a lost node.
+        # Read the status again each time. The operator may have been on a lost node, and report the outage only later.
         if cluster := _find_cluster(kubectl):
             status = read_status(ClusterStatus, cluster.status)
             if not is_ordered and (survivor := choose_survivor(status, lost)):
@@ -142,6 +142,7 @@ def choose_survivor(status: ClusterStatus, lost: Collection[str]) -> str:
             todo="Recreate it empty and restore a metadata backup (docs/how-to/recover-metadata.md). Then repeat the "
             "command",
         )
+    # The operator lists the members that are running with their data, the most up to date first.
     survivors = [name for name in status.etcd_outage.survivors if name in remaining]
     # A majority that is running forms a quorum by itself.
     if not survivors or 2 * len(survivors) > len(voters):
@@ -164,6 +165,7 @@ def _order_restart(
     say(*_describe_restart(status, survivor), err=True)
     if not is_confirmed:
         confirm("Restart etcd from this member?")
+    # The operator acts on this annotation. The token makes it valid only for the present outage.
     kubectl.annotate(cluster, {names.ANNOTATION_RECREATE_ETCD: f"{status.etcd_outage.token}.{survivor}"})
 
 

@@ -9,7 +9,15 @@ whether an earlier command has created it, and from which source. Its only state
 that it is replacing, which `replaced_claims` keeps.
 
 `curve(...)` runs a `curve` command and returns its JSON output. `user` is a kubectl client for a namespace that is
-being restored. `source.shared` tells the source of a shared PVC from that of a block PVC.
+being restored. `source.shared` tells the source of a shared PVC from that of a block PVC. `source.reference` is the
+KIND/NAME by which `--from` names it, and `source.entry` is set if its volume is in the trash.
+
+`--replace` *sets aside* an existing PVC's volume: it deletes the PVC, and retains the volume, which is then *replaced*.
+Besides the sources, a search finds three kinds of volumes that can override the choice of a source:
+
+    origins   retained or deleted volumes that earlier commands have already bound to their PVCs again
+    purged    volumes that were purged from the trash after an earlier command had failed to take them out
+    orphans   volumes that exist in Curve without a PersistentVolume. They may have the newest data, but cannot be bound
 """
 
 import dataclasses
@@ -258,8 +266,9 @@ def _fail_orphaned_volumes(found: Findings, request: Request, restores: _Restore
 def _list_blocking_orphans(found: Findings, request: Request, chosen: Collection[tuple[str, str]]) -> list[Source]:
     """Return the volumes without a PersistentVolume whose PVCs must not get older data.
 
-    Picking one entry from the list of sources is no decision against such a volume, because it is not in that list.
-    `chosen` has the namespace and name of each PVC for which a source has been chosen.
+    A user can exclude such a volume with `--at`, or by naming only other kinds of sources. Naming a single source does
+    not exclude it, because the user has picked that source from a list that omits these volumes. `chosen` has the
+    namespace and name of each PVC for which a source has been chosen.
     """
     if not request.names_single_sources:
         return list(filter(request.admits, found.orphans))
@@ -378,6 +387,7 @@ def check_obstacles(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
     """Fail each restore whose PVC is being migrated, would get another volume, or would replace one that a pod uses."""
     planned = [each for each in restores if each.result == "planned"]
     volumes = kubectl.list(PersistentVolume) if planned else []
+    # A `claimRef` without a UID reserves a volume for any future PVC of that name.
     reserved = [each for each in volumes if not claim_ref_of(each).uid]
     # The volume of an unfinished migration is no source: it may be another driver's, or be in use by the copying pod.
     migrating = {
@@ -431,6 +441,7 @@ def check_encryption(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore]
 
     def was_encrypted(restore: Restore) -> bool:
         source = restore.source
+        # A snapshot is judged by its former class, if the PVC gets another one. Only a backup records `is_encrypted`.
         if source.kind is not Kind.SNAPSHOT or source.storage_class in ("", restore.storage_class.name):
             return source.is_encrypted
         former = kubectl.get(StorageClass, source.storage_class)
@@ -561,6 +572,7 @@ def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None
     if claim is None:
         restore.fail("it was deleted in the meantime")
         return
+    # A PVC that is to get a retained or recovered volume has no volume name until Kubernetes has bound it.
     may_bind = not restore.source.is_copied and not claim.spec.volume_name
     if not (may_bind or restore.is_source_of(claim)):
         restore.fail("something else has created it in the meantime. Suspend that, and repeat with --replace")
@@ -602,8 +614,10 @@ def choose_node(user: Kubectl, storage_class: StorageClass) -> str:
 def _clean_up(user: Kubectl, results: Mapping[str, str], helpers: set[str] | None) -> None:
     """Finish what this command or an interrupted one has left in a namespace. `results` is by the name of the PVC."""
     for claim in user.list(PersistentVolumeClaim):
+        # The creator of a PVC manages all its fields. Release them, so that Helm or Argo CD can change them later.
         if recreate.needs_handover(claim):
             recreate.hand_over(user, claim.name)
+        # A volume that was set aside and is now in use again gets its former reclaim policy back.
         if results.get(claim.name) == "restored":
             restore_steps.restore_policy(user, claim)
     restore_steps.delete_helpers(user, helpers)

@@ -3,6 +3,11 @@
 They remain when Kubernetes loses its state or someone removes a PersistentVolume, and may have the newest data of their
 PVCs. Only a volume in the trash has a record of its PersistentVolume, so a restore cannot bind an orphan. It reports
 the orphan, and refuses to use another source in its place.
+
+A volume's *CSI ID* is the `volumeHandle` of its PersistentVolume. It begins with the version of the format, 1:
+
+    1.CLUSTER.POOL.ID                 a block volume, with its ID in hexadecimal
+    1.CLUSTER/FILESYSTEM/DIRECTORY    a shared volume, which is a *quota directory* of a file system
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -48,6 +53,7 @@ def find(
     Raises CurveError.
 
     Args:
+        curve: Runs a `curve` command, and returns its JSON output.
         drivers: For each of Curve's CSI drivers, whether it is the file system driver.
         known: The CSI IDs that were found in the trash or in a PersistentVolume.
         owners: The PVC that snapshots and backups record for the name or the CSI ID of a volume. The driver clears the
@@ -81,7 +87,8 @@ def _list_live(curve: Curve, drivers: Mapping[str, bool], cluster: str) -> Itera
             continue
         handle = f"1.{cluster}.{row['pool'] or DEFAULT_POOL}.{int(row['id']):x}"
         claim = row["labels"].get(claims.CLAIM_LABEL, "")
-        # A copy gets its labels while it still has a temporary path.
+        # The path normally ends with the name of the PersistentVolume. The label is preferred, because a volume that is
+        # being copied gets its labels while it still has a temporary path.
         name = (claim and row["labels"].get(claims.PERSISTENT_VOLUME_LABEL)) or row["path"].rpartition("/")[2]
         yield LiveVolume(name, handle, row["size"], shared=False, claim=claim)
     for filesystem in curve("fs", "list") if has_shared_driver else ():

@@ -3,6 +3,9 @@
 A *source* is a volume in the trash, a retained PersistentVolume, a snapshot or a backup. If one of these kinds cannot
 be listed, the search fails, because that kind may have the newest data.
 
+A *handle* is a CSI ID. A restore either binds a trashed or retained volume to the PVC again, or *copies* a snapshot or
+a backup. `restore_sources` converts each kind into a `Source`.
+
 `curve(...)` runs a `curve` command and returns its JSON output. `drivers` tells for each of Curve's CSI drivers whether
 it is the file system driver.
 """
@@ -42,7 +45,8 @@ class Findings:
         sources: Oldest first.
         origins: The retained or deleted volumes that earlier restores have bound to the present PVCs again.
         purged: The volumes that were purged from the trash after an earlier command had failed to take them out.
-        orphans: The volumes that have no PersistentVolume; see `restore_orphans`.
+        orphans: The volumes that exist in Curve, but have no PersistentVolume. They may have the newest data, but a
+            restore cannot bind them; see `restore_orphans`.
     """
 
     sources: list[Source] = field(default_factory=list)
@@ -82,7 +86,9 @@ def search(
         if volume.handle not in by_handle:
             with _skipping_invalid(found, f"pv/{volume.name}"):
                 source = by_handle[volume.handle] = restore_sources.from_volume(volume, drivers[volume.driver])
-                # The trash was read first, so a volume that is leaving it is found in one place or the other.
+                # A PersistentVolume has the kind TRASH if an earlier restore created it for a volume in the trash. That
+                # volume is not in the trash now, so it has been purged unless it exists outside. The trash was listed
+                # first, so a volume that is just leaving it is found in one place or the other.
                 if source.kind is Kind.TRASH and Kind.TRASH in kinds and not volume_exists(source.handle):
                     found.purged.append(source)
                 else:
@@ -92,7 +98,9 @@ def search(
         only = [f"--label={NAMESPACE_LABEL}={namespace}"] if namespace else []
         with _explaining_failure(Kind.BACKUP):
             backups, warnings = restore_sources.parse_backups(curve("backup", "list", *only))
+        # A manual backup has no record of its PVC, and takes that from the other sources.
         found.add(restore_sources.complete_backups(backups, list(by_handle.values()), datetime.now(UTC)), warnings)
+    # An orphan's labels may no longer name its PVC. `owners` has the PVCs that the sources record for their volumes.
     owners = {each.volume: each.claim_name for each in found.sources if each.cluster == cluster}
     if Kind.SNAPSHOT in kinds:
         owners |= _add_snapshots(found, kubectl, drivers, cluster, namespace, by_handle)
@@ -192,9 +200,10 @@ def _add_volume(found: Findings, source: Source, volume: PersistentVolume, claim
     if uid in claim_uids:
         if is_taken_back:
             found.origins.append(source)
-    # Without a UID, the volume is reserved for a PVC of that name. It counts if an interrupted restore has done that.
+    # With a UID, the volume's PVC has been deleted. Without one, the volume is reserved for a future PVC, and is a
+    # source only if an interrupted restore has made that reservation.
     elif uid or is_taken_back:
-        # A volume that has not been released yet has the time at which it was bound, but its data is current.
+        # Until Kubernetes releases the volume, `taken` is the time at which it was bound, although its data is current.
         is_current = bool(uid) and volume.status.phase == "Bound"
         found.sources.append(replace(source, taken=datetime.now(UTC)) if is_current else source)
 

@@ -1,7 +1,15 @@
 """The *sources* from which a PVC can be restored, and the choice among them. This performs no I/O.
 
 A snapshot or a backup is *copied* into a new volume. A volume in the trash, or a retained one, is the PVC's own former
-volume, and is bound to it again.
+volume, and is bound to it again. `kubectl curve restore` builds a `Source` from each of these, fills in what they lack
+(the `complete_` functions), and then uses `sort` and `choose`.
+
+The *record* of a PVC (`ClaimRecord`) is the part of its manifest from which it is created again. If none was stored, it
+is guessed from the PVC's name. A guessed record has no StorageClass, so `storage_class` tells the two cases apart.
+
+A namespace may have been deleted and created again for another tenant, who must not get the earlier tenant's data. The
+sources therefore carry the UID of their namespace, and `NamespaceHistory` finds the latest namespace of a name.
+`Recency` is a sort key for times, in which a time in the future is not *plausible* and counts as the oldest.
 
 An administrator's credentials create the objects, and others may be able to write to the bucket or to a volume's
 labels. No stored text is therefore copied: each object is built from a fixed set of validated fields.
@@ -62,6 +70,7 @@ class Source:
     Attributes:
         id: The ID of a backup, or the name of a VolumeSnapshot or a PersistentVolume.
         volume: The name of the PersistentVolume that had the data, or "" if that is unknown.
+        shared: Whether that volume is a directory of a shared file system, and not a block volume.
         size: The size of that volume in bytes.
         namespace_uid: The UID of the PVC's namespace, or "" if that is unknown.
         handle: The CSI ID of the snapshot or backup, or else of the volume.
@@ -481,7 +490,7 @@ def _describe_defects(source: Source) -> list[str]:
 def _compare_instants(histories: Sequence[Sequence[Source]]) -> list[str]:
     """Return a warning if the newest sources of these block PVCs are not from one instant."""
     times = {history[-1].taken for history in histories}
-    # Volumes that have all their writes fit together, whenever each was released.
+    # Retained and trashed volumes have all their writes, so they are consistent with each other despite their times.
     if len(times) < 2 or not any(history[-1].is_copied for history in histories):
         return []
     common = set.intersection(*({each.taken for each in history} for history in histories))

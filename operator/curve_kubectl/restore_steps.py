@@ -4,7 +4,15 @@ A snapshot or a backup is copied by the CSI driver. The PVC's data source is the
 VolumeSnapshotContent refers to the source. A volume in the trash or a retained one is *reserved* for the PVC's name
 instead, so that any PVC of that name binds to it, even one that a controller has created.
 
-`user` is a client for the namespace of the restored PVC.
+`user` is a client for the namespace of the restored PVC, and `curve` runs a `curve` command.
+
+A `Source` is the data to restore, and `source.name` is the name of the PVC. For a volume, it has these fields:
+
+    id        the name of its PersistentVolume
+    handle    its CSI ID
+    binding   the spec of that PersistentVolume
+    recorded  the spec with which to create the PersistentVolume again, if the volume is in the trash
+    entry     its place in the trash, if it is there
 """
 
 import time
@@ -37,6 +45,7 @@ def check_admission(user: Kubectl, manifest: Manifest, replaced: PersistentVolum
     try:
         user.create(manifest, dry_run=True)
     except CurveError as error:
+        # The PVC to be replaced still exists, so it takes the name and counts towards the ResourceQuota.
         is_due_to_replaced = isinstance(error, AlreadyExists) or _QUOTA_ERROR in error.what
         if replaced is None or not is_due_to_replaced:
             raise
@@ -86,6 +95,7 @@ def take_back_volume(user: Kubectl, curve: Curve, source: Source) -> None:
     origin = {ORIGIN_ANNOTATION: f"{source.kind} {format_time(source.taken)}"}
     volume = user.get(PersistentVolume, source.id)
     if volume is None and source.recorded and source.binding:
+        # The volume is in the trash, and has no PersistentVolume. Create one that only a PVC of this name can bind.
         spec = _without_foreign_options(user, source.recorded).to_manifest() | {
             "claimRef": {"namespace": user.namespace, "name": source.name},
             "capacity": {"storage": source.binding.capacity.storage},
@@ -103,7 +113,8 @@ def take_back_volume(user: Kubectl, curve: Curve, source: Source) -> None:
             f"pv/{source.id} has been deleted, or is now another volume", todo="Repeat the command"
         )
     elif not _is_bound_here(user, volume, source):
-        # While a PersistentVolume is being reclaimed, the provisioner may repeat its request to delete the volume.
+        # The PersistentVolume exists, so point it at the PVC's name. That is unsafe while it is being reclaimed,
+        # because the provisioner may then repeat its request to delete the volume.
         if is_being_reclaimed(volume) or volume.status.phase == "Bound":
             raise FailedPrecondition(
                 f"its newest data is in pv/{volume.name}, which is still being released or is in use",
@@ -151,7 +162,8 @@ def set_aside(user: Kubectl, claim: PersistentVolumeClaim) -> str:
         former = volume.metadata.annotations.get(REPLACED_ANNOTATION) or policy_of(volume)
         metadata = {"annotations": {REPLACED_ANNOTATION: former}, "resourceVersion": volume.metadata.resource_version}
         user.patch(PersistentVolume, volume.name, {"metadata": metadata, "spec": {POLICY_FIELD: "Retain"}})
-    # A PVC that had no volume may have got one since, which is not retained. It then has another version.
+    # A PVC that had no volume may have got one since, which would be deleted with it. Requiring the resourceVersion
+    # that was read prevents that.
     version = "" if volume else claim.metadata.resource_version
     user.call(
         lambda kube: kube.delete(PersistentVolumeClaim, claim.name, user.namespace, uid=claim.uid, version=version)

@@ -1,4 +1,9 @@
-"""Gather the contents of a support bundle. Everything passes through the `Redactor`."""
+"""Gather the contents of a support bundle. Everything passes through the `Redactor`.
+
+A support bundle has a cluster's state, Kubernetes objects and logs, for someone else to diagnose. The `Collector` reads
+the state, and keeps the Kubernetes objects behind it in `objects`. The `Redactor` removes credentials. What cannot be
+read is added to `problems`, which becomes the file not-collected.txt.
+"""
 
 import asyncio
 import json
@@ -39,6 +44,7 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
 
     The last `lines` lines of each log are read only while the caller iterates over the files.
     """
+    # The state is collected twice, `seconds` apart, so that rates can be computed.
     states = collector.sample(seconds)
     problems: list[str] = []
     selected = _select_objects(collector)

@@ -7,7 +7,8 @@ These checks run only while there is no record. See `plan` for the steps.
 
 `Request` has the command's options, and `Observed` the objects read from Kubernetes. In the latter, `labelled` has the
 PersistentVolumes that migrations of this PVC have marked, and `drivers` says for each of Curve's CSI drivers whether it
-provides shared files.
+provides shared files. `source_kind.lacks_node` means that the source is a `hostPath` or `local` volume whose affinity
+does not say which node has it. Each node may then have other files, or none, at that path.
 """
 
 import json
@@ -48,7 +49,7 @@ def _list_application_nodes(request: Request, observed: Observed) -> list[str]:
 def find_application_node(request: Request, observed: Observed) -> str:
     """Return a node on which a running pod has mounted the source, or "" if there is none or it is ambiguous."""
     nodes = _list_application_nodes(request, observed)
-    # Each node has its own directory for such a volume.
+    # The pods on different nodes use different directories, so no node can be chosen.
     if observed.source_kind.lacks_node and len(nodes) > 1:
         return ""
     return request.node if request.node in nodes else min(nodes, default="")
@@ -184,7 +185,10 @@ def _check_encryption(request: Request, observed: Observed) -> None:
 
 
 def _check_unclaimed_volumes(request: Request, observed: Observed) -> None:
-    """Kubernetes prefers an existing volume to a new one, which would stop the migration after it has begun."""
+    """Refuse a class that has an unclaimed PersistentVolume.
+
+    Kubernetes prefers an existing volume to a new one, which would stop the migration after it has begun.
+    """
     unclaimed = [
         name
         for name, each in sorted(observed.volumes.items())

@@ -11,10 +11,14 @@ and is removed at the end. The temporary objects are kept as follows:
     alias_volume   A second PersistentVolume of the source    kept      kept        kept        removed
     alias_claim    Its PVC, for a first pass                  kept      kept        kept        removed
 
-The source stays bound so that deleting it cannot remove the record. The target's PVC and the pods must be gone before
-the user's PVC switches to the copy, which the pod could otherwise overwrite. After a cancellation, the user's PVC
-returns to the source instead. The pod only reads that volume, so the clean-up can wait until the record is gone.
-The pods of an unguarded source are removed first, or the application could mount it on a second node.
+The *first pass* is a copy that is made while the application still runs. The reasons for the table are:
+
+- `source_claim` keeps the source bound. Kubernetes does not remove a bound volume, so the record cannot be deleted.
+- The pods and `target_claim` must be gone before the user's PVC switches to the copy, which a pod could overwrite.
+- After a cancellation, the user's PVC returns to the source. The pod only reads that, so the clean-up can wait.
+
+There is one exception. A source is *unguarded* if nothing keeps two nodes from mounting it, which would destroy its
+file system. A cancellation then removes both pods before the application gets the source back.
 """
 
 from enum import Enum, auto

@@ -12,6 +12,10 @@ An *application* is a set of PVCs with the workloads that use them. Each goes th
 5. Delete the temporary objects.
 
 If an earlier command has left a workload stopped, the next command begins with phase 3.
+
+Stopping a workload *marks* it with a label that records its number of replicas. `is_marked` holds until phase 4 has
+removed that label, and `is_stopped` if the workload also has zero replicas. `Migrator.run` goes as far as its goal:
+`Goal.READY` is the end of phase 2, `Goal.SWITCHED` the end of phase 3, and the default the end of phase 5.
 """
 
 import threading
@@ -137,6 +141,7 @@ class Coordinator:
         migrators = [self._create_migrator(name) for name in application.claims]
         if errors := _run_all(Migrator.check, migrators, self._parallel):
             return errors
+        # `check_stop` refuses a workload whose PVCs would be deleted when it is scaled to zero.
         needs_stop = any(not (each.is_done or each.request.cancel) for each in migrators)
         return _run_all(check_stop, application.workloads if needs_stop else (), 1)
 
@@ -164,7 +169,8 @@ class Coordinator:
                 migrator.run(self._timeout, Goal.SWITCHED)
 
         def guard() -> None:
-            # A new pod cannot start, but one that has been scheduled keeps its PVC from being replaced.
+            # Another tool may scale the workload up again. Its new pod cannot start, but once that pod is scheduled, it
+            # keeps its PVC from being replaced. This thread therefore repeats the stop.
             while not ended.wait(_GUARD_SECONDS):
                 for workload in workloads:
                     with suppress(CurveError):

@@ -8,6 +8,8 @@ that tells it to stop, and saves what it has verified on the target. Without the
 
 rsync creates and deletes files, and copies all metadata. `contents` verifies and updates the data of the files that
 exist on both sides, because rsync would either trust their modification times or read both sides completely.
+
+A file's `Version` is its device, inode number, size, mtime and ctime, so the hard links of a file have equal versions.
 """
 
 import argparse
@@ -162,10 +164,12 @@ class TreeCopy:
     def follow(self, has_stopped: Callable[[], bool]) -> None:
         """Make live passes until `has_stopped` is true, and save the state. Report when little is left to copy."""
         with suppress(Interrupted):
+            # The copy is ready for the application to stop after a short pass, or after the maximum number of passes.
             for _ in range(_MAX_PASSES_UNTIL_READY):
                 if (seconds := self._time_live_pass(has_stopped)) < _SHORT_PASS_SECONDS:
                     break
-            # Other PVCs of the application may take much longer, and the changes must not pile up meanwhile.
+            # Report that, but keep making passes. Other PVCs of the application may take much longer, and the changes
+            # must not pile up meanwhile.
             self._progress.prefix = f"{READY_REPORT}: "
             while True:
                 self._progress.announce("waiting for the application to stop")
@@ -185,10 +189,13 @@ class TreeCopy:
 
     def make_live_pass(self, has_stopped: Callable[[], bool], settle_seconds: float) -> None:
         """Copy and verify what the source holds while it changes. Raises Interrupted once `has_stopped` is true."""
-        # rsync must leave existing files alone, or `Contents` would no longer know what they hold.
+        # First delete the copies whose originals are gone, and let rsync add the new files. rsync must leave existing
+        # files alone, or `Contents` would no longer know what they hold.
         files = self._list(is_live=True, has_stopped=has_stopped)
         self._contents.prune(files)
         self._copy(files, "--ignore-existing", is_live=True, has_stopped=has_stopped)
+        # Then update and verify the data of all files. The pause lets the file system's clock advance, so that a write
+        # after a file has been read gives it another ctime than the listed one.
         files = self._list(is_live=True, has_stopped=has_stopped)
         _pause(settle_seconds, has_stopped)
         self._sync_target()
@@ -254,7 +261,8 @@ class TreeCopy:
         needed = sum(-(-each // _BLOCK) * _BLOCK for each in self._allocated.values())
         space = os.statvfs(self._target)
         capacity = space.f_blocks * space.f_frsize
-        # After a live pass, a copy that fits at all is better than a failure while the application is stopped.
+        # A last pass that continues a copy may fill the volume completely. That is better than a failure while the
+        # application is stopped.
         is_begun = self._is_continued or self._contents.bytes_read
         usable_share = 1 if is_begun and not is_live else _FULL
         if needed > capacity * usable_share:
@@ -281,7 +289,8 @@ class TreeCopy:
         self._contents.update(files, report, is_live=is_live)
 
     def _sync_target(self, *, with_each_file: bool = False) -> None:
-        # This is much faster than an fsync of each file, but does not reach a FUSE file system.
+        # `sync` is much faster than an fsync of each file, but does not reach a FUSE file system. `with_each_file`
+        # covers that case.
         subprocess.run(["sync", "--file-system", self._target], check=True)
         if with_each_file and _file_system_of(self._target) not in _KERNEL_FILE_SYSTEMS:
             for number, (path, status) in enumerate(walk(self._target)):

@@ -80,6 +80,7 @@ def build_final_claim(
     owners = [each for each in migration.owners if each["uid"] not in deleted_owners]
     record = replace(record, metadata=replace(record.metadata, owner_references=owners))
     size = claim_record.fit_size(migration.size or record.size, capacity_of(destination))
+    # None removes the original PVC's VolumeAttributesClass, unless the destination has one to replace it.
     binding = {ATTRIBUTES_CLASS: None, **_binding_fields(destination)}
     return claim_record.build_claim(record, record.metadata.namespace, record.metadata.name, size=size, **binding)
 
@@ -94,7 +95,8 @@ def build_alias_volume(request: Request, migration: Migration, source: Manifest)
     """Return the alias of the source. Neither its deletion nor the reclaim policy Delete can delete the data."""
     metadata = _temporary_metadata(request, migration.alias_volume)
     del metadata["namespace"]
-    # Only the provisioner that this names may delete the storage. Without the annotation, the CSI driver's would.
+    # Only the provisioner that this annotation names may delete the storage, and no such provisioner exists. Without
+    # the annotation, the provisioner of the source's CSI driver could delete it.
     metadata["annotations"][PROVISIONED_BY] = _NO_PROVISIONER
     spec = {key: value for key, value in source["spec"].items() if key != ATTRIBUTES_CLASS} | {
         "claimRef": {"namespace": request.curve_namespace, "name": migration.alias_claim},
@@ -115,7 +117,8 @@ def build_alias_claim(request: Request, migration: Migration, source: Persistent
 def _choose_target_size(migration: Migration, source: PersistentVolume) -> str:
     if not migration.is_enlarged:
         return migration.size or capacity_of(source)
-    # This covers the journal and the metadata of a file system, even if all files are tiny.
+    # The files did not fit into the first target. A quarter more and 64 MiB cover the journal and the metadata of a
+    # file system, even if all files are tiny.
     return format_quantity((parse_bytes(capacity_of(source)) * 5 // 4 // MiB + 64) * MiB)
 
 
@@ -130,7 +133,8 @@ def build_target_claim(request: Request, migration: Migration, source: Persisten
     metadata = _temporary_metadata(request, migration.target_claim)
     # With this, the cleanup can check that the source still exists before it discards an unused copy.
     metadata["annotations"][MIGRATION_SOURCE_KEY] = source.name
-    # It must be empty, so it need not wait until the backups of a former cluster can be listed.
+    # New PVCs can fill themselves from the backups of a former cluster. The target must be empty, so it opts out, and
+    # then need not wait until those backups can be listed.
     metadata["annotations"][RESTORE_FROM] = NO_BACKUP
     return _build_claim(metadata, migration, _choose_target_size(migration, source), **spec)
 
@@ -142,6 +146,8 @@ def build_copy_pod(request: Request, migration: Migration, target_name: str) -> 
     # The option makes the copy fail in that case, instead of migrating the PVC to an empty volume.
     if migration.lacks_node and not migration.has_first_pass:
         command.append("--require-files")
+    # If the first pass was still running when the application had stopped, it has seen every change. The last pass may
+    # then skip the files that it found unchanged.
     if migration.has_watched_stop:
         command.append(TRUST_OPTION)
     claims = {"source": migration.read_claim, "target": migration.target_claim}
@@ -149,7 +155,8 @@ def build_copy_pod(request: Request, migration: Migration, target_name: str) -> 
     if migration.is_in_first_pass:
         (container,) = pod["spec"]["containers"]
         container["command"] += [LIVE_OPTION, _STOP_FILE]
-        # Unlike SIGTERM, a file is not lost if the pod is deleted while Python is still starting.
+        # The first pass runs until the stop file exists, which the hook creates when the pod is deleted. SIGTERM would
+        # be lost if it arrived while Python is still starting.
         container["lifecycle"] = {"preStop": {"exec": {"command": ["touch", _STOP_FILE]}}}
         pod["spec"]["terminationGracePeriodSeconds"] = _SAVE_SECONDS
     # The pod's success counts only for this volume, and not for one that has replaced it since.
@@ -160,14 +167,14 @@ def build_copy_pod(request: Request, migration: Migration, target_name: str) -> 
 def build_binding_pod(request: Request, migration: Migration) -> dict[str, Any]:
     """Return a pod that does nothing, but lets a class with WaitForFirstConsumer provision the new volume.
 
-    The copying pod cannot serve for that. It erases its target, so it is created only when that is known to be new.
+    The copying pod cannot do this. It erases its target, so it is created only once the volume is known to be new.
     After a first pass, this pod keeps the new volume mounted, which lets the pod of the last pass start sooner.
     """
     command = ["sh", "-c", "trap exit TERM; sleep infinity & wait"] if migration.is_in_first_pass else ["true"]
     pod = _build_pod(request, migration, migration.binding_pod, command, {"target": migration.target_claim})
     if not migration.has_first_pass:
-        # The scheduler must choose a node that can reach the source too. Another node may still have that mounted, so
-        # no container uses it, and the kubelet leaves it alone.
+        # The scheduler must choose a node that can reach the source too. Another node may still have the source
+        # mounted. The pod therefore lists it, but no container uses it, so the kubelet does not mount it.
         pod["spec"]["volumes"].append(
             {"name": "source", "persistentVolumeClaim": {"claimName": migration.source_claim}}
         )

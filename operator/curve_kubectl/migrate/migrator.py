@@ -8,7 +8,10 @@ after a cancellation, or an *old* volume, which is the retained source of an ear
 `plan.choose_step` makes every decision, and this module does the reading and writing. The progress is in the *record*,
 an annotation on the source. It names the destination only once that is decided, which ends the copying and the chance
 to cancel. The source, the old volumes and the temporary objects carry a label with a hash of the PVC's name, by which
-any later command finds them.
+any later command finds them (`Observed.labelled`).
+
+If the kind of source allows it, the pod makes a *first pass* while the application still runs. The source is then still
+*in service*: it stays with the PVC, and the pod reads through an *alias*, a second PersistentVolume for its storage.
 """
 
 import asyncio
@@ -70,6 +73,7 @@ def report(*lines: str, err: bool = True) -> None:
 
 def _has_switched(observed: Observed) -> bool:
     """Return whether a migration has ended, without leaving the user a choice between two volumes."""
+    # An old volume is marked as diverged if a pod may have written to it after the copy.
     is_diverged = any(MIGRATION_DIVERGED_KEY in each.metadata.annotations for each in observed.labelled)
     return not (find_migration(observed.labelled) or is_diverged) and observed.volume_of(observed.claim) is not None
 
@@ -326,6 +330,7 @@ class Migrator:
             if claim is None:
                 deleted = [each["uid"] for each in migration.owners if self._is_owner_deleted(each)]
                 observed = replace(observed, deleted_owners=deleted)
+            # The alias has yet to be created, and is built from the source's whole manifest.
             if migration.is_in_first_pass and migration.alias_volume not in volumes:
                 source = self._user.get_manifest(PersistentVolume, found.source.name)
                 observed = replace(observed, source_manifest=source)
@@ -437,6 +442,7 @@ class Migrator:
                     client.create(item)
             return
         if step.action == "hand over":
+            # This gives up the ownership of the new PVC's fields, so that Helm or Argo CD can change them again.
             recreate.hand_over(client, item["metadata"]["name"])
             return
         # The object has changed or is gone. The next observation shows that, and leads to another step.

@@ -2,6 +2,12 @@
 
 A *replica* is one pod of a StatefulSet, or all pods of a Deployment, which share their PVCs. The local volumes of one
 replica must be on one node. Those of two replicas must not, or one disk would hold two copies of a database.
+
+A migration copies each PVC from its old volume to a new one. The functions here share three collections of PVC names:
+
+    nodes     Maps every PVC of the namespace to its present or chosen node, or to "" if it has none.
+    members   Maps each PVC of one workload to its replica: the ordinal of its pod, or "" if all pods share the PVC.
+    moving    Lists the members that are being migrated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -53,7 +59,6 @@ def place(claims: Sequence[str], objects: NamespaceObjects, local: LocalClass) -
     nodes = {name: _find_present_node(name, objects, local) for name in objects.claim_names}
     for workload in objects.workloads:
         replicas = {name: find_replica(workload, name) for name in objects.claim_names}
-        # These are the workload's PVCs, each with the ordinal of its pod, or with "" if all pods share it.
         members = {name: replica for name, replica in replicas.items() if replica is not None}
         moving = [name for name in claims if name in members]
         for name in moving:
@@ -106,7 +111,7 @@ def _find_present_node(name: str, objects: NamespaceObjects, local: LocalClass) 
     users = (pod for pod in objects.pods if name in pod.claim_names and not pod.has_ended)
     nodes = [pod.spec.node_name for pod in users if pod.spec.node_name]
     volume = objects.volume_of(name)
-    # Each of these nodes may have other files, so the user must choose.
+    # A host path that pods use on several nodes may have different files on each, so the user must choose the node.
     if len(set(nodes)) > 1 and volume and lacks_node(volume, local.nodes):
         return ""
     return nodes[0] if nodes else local.node_of(volume)

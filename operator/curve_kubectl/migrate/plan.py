@@ -10,6 +10,11 @@ migration. The *destination* is the volume that the PVC ends up with: a verified
 3. `plan_switch` creates the PVC again, bound to the destination, and removes the record.
 
 This module finds the stage, and handles cancellations and interference by others.
+
+`request` has the options of the present command, and `migration` is the record. In the record, `source_claim` and
+`target_claim` name the temporary PVCs for the source and for the copy, which are in Curve's namespace. `is_in_service`
+means that the user's PVC still has the source, so that its pods can run. `observed.labelled` lists the
+PersistentVolumes among which the source with the record is found.
 """
 
 import dataclasses
@@ -110,7 +115,11 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool, u
 
 
 def _resolve_cancellation(request: Request, observed: Observed, found: RecordedMigration | None) -> Request:
-    """Return the request that ends a migration soonest without losing a write."""
+    """Return the request that ends a migration soonest without losing a write.
+
+    `--cancel` becomes a request to go back to the source. If it is too late for that, because a usable destination has
+    been recorded, it becomes the original request, which finishes the migration.
+    """
     if found is None:
         return dataclasses.replace(request, back_to=checks.find_source(request, observed)[1].name)
     source, migration = found

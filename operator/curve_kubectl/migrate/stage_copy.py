@@ -5,13 +5,20 @@ namespace, and reaches the two volumes through temporary PVCs. The stage ends wh
 names the *destination*, which is the volume that the PVC will have.
 
 1. While the PVC is *in service*, it still has the source, and the application's pods run. If the source allows it, a
-   pod already copies the data. This is the *first pass*.
+   pod already copies the data. This is the *first pass*. A PersistentVolume binds to only one PVC, so this pod reads
+   through the *alias*, a second PersistentVolume for the same storage.
 2. When the application's pods have stopped, the source is taken away from the PVC, and the pod of the first pass is
    deleted. It leaves a file on the target that says what it has verified.
 3. When no node uses the source any more, a new pod makes the *last pass*. The old pod cannot do that, because its mount
    may have lost its device at any time, and would then show old files without an error.
 
-The *binding pod*, or *idle pod*, copies nothing. It makes a class with WaitForFirstConsumer provision the target.
+The *binding pod*, or *idle pod*, copies nothing. It makes a class with WaitForFirstConsumer provision the target. If
+there is a first pass, it also keeps the target mounted between the two passes, so that the last pass starts sooner.
+
+`plan.choose_step` calls `plan_copy` for one step at a time. A step with the action "ready" means that it is time to
+stop the application. `observed.pod_report` is the last line in the log of the pod that copies. `release.await_release`
+returns None once the nodes have confirmed that no deleted pod can still write to the source, and until then a step that
+asks them or waits.
 """
 
 from msgspec.structs import replace
@@ -56,7 +63,12 @@ def plan_copy(
     retry: bool,
     until_ready: bool,
 ) -> Step:
-    """Return the next step towards a verified copy, and finally the one that makes the copy the destination."""
+    """Return the next step towards a verified copy, and finally the one that makes the copy the destination.
+
+    Args:
+        retry: Whether to replace a pod that has failed, instead of raising FailedPrecondition.
+        until_ready: Whether to go only as far as is possible while the application runs.
+    """
     if migration.is_in_service:
         return _plan_in_service(request, observed, source, migration, retry=retry, until_ready=until_ready)
     users = checks.find_users(request, observed)
@@ -69,6 +81,7 @@ def plan_copy(
     # `--back-to` names a volume that the PVC had earlier. It needs no copy, and becomes the destination at once.
     if migration.back_to:
         return _record_destination(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
+    # Phase 3: let the temporary PVC bind to the source itself, and make the last pass.
     source_claim = observed.temporary_claims.get(migration.source_claim)
     if step := reserve_volume(request, source, request.curve_namespace, migration.source_claim, source_claim):
         return step
@@ -108,7 +121,7 @@ def _plan_in_service(
         # The last pass trusts the file on the target only if its writer has watched the application stop. An earlier
         # pod's file may have missed changes, but the present pod deletes that file before it logs its first report.
         is_watching = pod is not None and phase_of(pod) == "Running" and not pod.is_deleting and observed.pod_report
-        # A pod that was deleted by force may still write, and the first pass must outlast that too.
+        # An application pod that was deleted by force may still write. The first pass must run until that has ended.
         if is_watching and (step := release.await_release(request, observed, source, migration)):
             return step
         return take_source(request, source, replace(migration, has_watched_stop=bool(is_watching)))
@@ -131,7 +144,10 @@ def _plan_in_service(
 
 
 def _create_alias(request: Request, observed: Observed, source: PersistentVolume, migration: Migration) -> Step | None:
-    """Return the next step towards an alias to which its PVC can bind, even if someone has deleted either of them."""
+    """Return the step that creates the alias or lets its temporary PVC bind to it, or None if neither is needed.
+
+    This also recovers from a deletion of the alias or of that PVC.
+    """
     if alias := observed.volumes.get(migration.alias_volume):
         claim = observed.temporary_claims.get(migration.alias_claim)
         return reserve_volume(request, alias, request.curve_namespace, migration.alias_claim, claim)

@@ -4,6 +4,13 @@ The *source* is the PersistentVolume that the PVC has now. One update writes the
 annotation. If no pod uses the PVC, that update also points its `claimRef` at a temporary PVC. The user's PVC thereby
 loses its volume, so no pod can start. Otherwise the PVC stays *in service*, and `stage_copy` does that later.
 
+A *first pass* begins to copy while the application still runs, on the application's node. It reads through an *alias*,
+a second PersistentVolume for the storage of the source. `observed.source_kind` says what that storage allows:
+
+    allows_first_pass   A pod can read the source while the application runs.
+    lacks_node          It is a path that may have other data on each node, so the copy must run on the right one.
+    is_unguarded        Only the order of the pods keeps two nodes from mounting it, which would destroy its data.
+
 `observed.labelled` has the *old* volumes, which are the retained sources of earlier migrations. One is marked as
 *diverged* if a pod may have written to it after it was copied.
 
@@ -83,6 +90,7 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
         lacks_node=kind.lacks_node,
         attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
+    # Both branches store the record on the source. `take_source` also takes the source away from the PVC.
     if migration.is_in_service:
         metadata = {"labels": {MIGRATION_KEY: request.key}, "annotations": {MIGRATION_KEY: migration.encode()}}
         step = patch_volume(source, f"retaining pv/{source.name}", metadata, persistentVolumeReclaimPolicy="Retain")

@@ -8,6 +8,9 @@ its name, so that any PVC of that name binds to it, even one that a controller h
 
 Until the end, the source is reserved for a temporary PVC, which keeps pods away from it. If something has changed that,
 a pod may have written to it after the copy. It is then marked as *diverged*, and the user must choose between the two.
+
+The command calls `plan_switch` again after each step. `claim` is the user's PVC as it is now, which may be the original
+one, the new one or None. `migration.claim` has the UID and the needed fields of the original.
 """
 
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
@@ -48,7 +51,8 @@ def plan_switch(
     if not is_cancelled and migration.target_claim in observed.temporary:
         name = f"{request.curve_namespace}/{migration.target_claim}"
         return Step("wait", f"waiting until no pod or finalizer holds the temporary PVC {name}")
-    # These pods may have the source mounted on another node than the one on which the application will start.
+    # Nothing keeps two nodes from mounting an *unguarded* source. The migration's own pods may have it mounted on
+    # another node than the one on which the application will start, so they must be gone first.
     if is_cancelled and migration.is_unguarded and observed.temporary_pods:
         return wait_for_deletion([f"{request.curve_namespace}/{name}" for name in observed.temporary_pods])
     # The destination was provisioned as writable for the copy, so it gets the PVC's own access modes now.
@@ -58,6 +62,7 @@ def plan_switch(
     if claim is None:
         final = manifests.build_final_claim(migration, destination, observed.deleted_owners)
         return Step("create", "creating the PVC again", final)
+    # As the creator of the new PVC, this command manages its fields. It gives them up, so that Helm can change them.
     if recreate.needs_handover(claim):
         return hand_over(claim)
     if claim.is_deleting:
@@ -86,8 +91,9 @@ def _delete_original(
     # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
     if phase_of(destination) != "Available":
         return Step("wait", f"waiting for pv/{destination.name} to become available")
-    # A concurrent cancellation must make the deletion fail, which it does by changing the PVC's version. It changes
-    # that of an unbound PVC, by binding it again, but would leave a PVC that is still Bound untouched.
+    # The deletion must fail if another command cancels the migration concurrently, and fails if the PVC's version has
+    # changed. A cancellation changes the version of an unbound PVC, by binding it again, but not that of a PVC that is
+    # still Bound. So wait for the unbinding. `touch_claim` annotates the PVC, so that Kubernetes looks at it sooner.
     if phase_of(claim) == "Bound":
         message = f"waiting for Kubernetes to unbind the PVC from pv/{source.name}"
         is_touched = claim.metadata.annotations.get(MIGRATION_KEY) == migration.prefix

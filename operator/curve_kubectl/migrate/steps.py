@@ -42,7 +42,8 @@ class Step:
     """The next step of a PVC's migration, and the message that describes it to the user.
 
     "ready" says that it is time to stop the application. "ask nodes" says that the step depends on `Observed.nodes`,
-    which are too expensive to read for every step.
+    which are too expensive to read for every step. "hand over" releases the `managedFields` of the recreated PVC, so
+    that Helm or Argo CD can change it again with server-side apply.
 
     Attributes:
         subject: The manifest to create, or the kind, name and version of the object to change or delete.
@@ -98,7 +99,10 @@ def claim_ref_patch(namespace: str, name: str, uid: str | None = None) -> dict[s
 
 
 def take_source(request: Request, source: PersistentVolume, migration: Migration) -> Step:
-    """Return the step that takes the source away from the PVC, and records that in the same update."""
+    """Return the step that takes the source away from the PVC, and records that in the same update.
+
+    The source is reserved for a temporary PVC, `source_claim`, so the user's PVC becomes Lost.
+    """
     record = replace(migration, is_in_service=False)
     return patch_volume(
         source,
@@ -189,6 +193,10 @@ def summarize_claim(observed: Observed) -> Manifest:
 
 
 def build_claims(request: Request, source: PersistentVolume, migration: Migration) -> list[dict[str, Any]]:
-    """Return the two temporary PVCs through which a pod copies the source."""
+    """Return the two temporary PVCs through which a pod copies the source.
+
+    During the *first pass*, the application still uses the source. The pod then reads through an *alias*, a second
+    PersistentVolume for the same storage.
+    """
     build_read_claim = manifests.build_alias_claim if migration.is_in_first_pass else manifests.build_source_claim
     return [build_read_claim(request, migration, source), manifests.build_target_claim(request, migration, source)]

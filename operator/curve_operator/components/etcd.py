@@ -7,6 +7,15 @@ A *voter* is a member that counts towards the quorum, and a *learner* is a new o
 list is stored in a ConfigMap, which also tells each member whether it may start without data. With two voters the
 quorum needs both, so neither may then be restarted or evicted. *Adoption* starts the members of a recreated cluster on
 the data of its deleted predecessor, which an annotation lists.
+
+After a permanent loss of the quorum, an administrator can set the annotation `recreate-etcd`. Its value is a
+*confirmation token* that is specific to this outage, optionally followed by a dot and the name of a member:
+
+    TOKEN            etcd is recreated empty.
+    TOKEN.SURVIVOR   A *rescue*: that member restarts alone with `--force-new-cluster`. Meanwhile the member list
+                     `is_forced`, and the member serves clients only on FORCED_PORT, where no MDS looks for it.
+
+The `token` of `workload` and `command` is unrelated: it is etcd's `--initial-cluster-token`.
 """
 
 import re
@@ -208,7 +217,8 @@ def member_workloads(context: PlanContext) -> list[Manifest]:
     trust = desired_trust(context)
     # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
     placed = [each for each in context.membership.members if each.node or not context.etcd.uses_host_paths]
-    # The flag follows the stored list, because the next reconcile decides by that on which port to ask the member.
+    # Force a member only if the stored list says so, and not the list that this reconcile has computed. The next
+    # reconcile chooses by the stored list on which port to query the member, so the pod must agree with that list.
     stored = member_list.load_or_rebuild(context.settings, context.observed)
     forced = stored.names if stored.is_forced else []
     return [workload(context.settings, each.name, each.node, token, trust, each.name in forced) for each in placed]

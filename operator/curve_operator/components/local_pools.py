@@ -6,6 +6,10 @@ restart of its chunkserver pauses those volumes, so these restarts come last. `p
 A slot is one disk with its chunkserver, and a copyset is a Raft group on it. An administrator can declare a disk
 lost with `curve rescue`. The MDS then *retires* the disk's ID and never accepts it again, so that chunkserver keeps
 failing until its disk is replaced or emptied.
+
+A rollout restarts the running chunkservers one failure domain at a time, which is called a node's *turn*. It does not
+wait for those that were down before. It records the time of each restart in an annotation of the StatefulSet, and so
+can tell which chunkservers the new settings may have broken.
 """
 
 from collections.abc import Mapping, Sequence
@@ -90,6 +94,8 @@ def _plan_chunkservers(
     }
     running = {name for name in nodes if _is_running(context, name)}
     starting = sorted(name for name, since in unrecovered.items() if context.now - parse_time(since) < START_TIMEOUT)
+    # `gate` says why no running chunkserver may be restarted now. A recent restart is waited for. After START_TIMEOUT
+    # it counts as failed, and stops the rollout only if too many have.
     if starting:
         plan.updating = True
         plan.wait_for(f"{names.abbreviate(starting)} to recover from the restart with new settings")
@@ -117,7 +123,8 @@ def _find_failed_restarts(context: PlanContext, unrecovered_nodes: set[str], run
     usable -= observed.compromised_nodes(context.settings.credentials)
     failed = unrecovered_nodes & usable
     working = (running_nodes & usable) - failed
-    # One failed node is passed over, since the fault may be its own, unless the next would be the last that works.
+    # The rollout continues after one failed node, because the fault may be that node's own. It stops even then if the
+    # next restart would affect the last node that works.
     if len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
         return (
             f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the "

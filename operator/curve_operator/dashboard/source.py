@@ -67,7 +67,8 @@ class StateSource:
         if self._records is None:
             await self._read_kubernetes()
         self._state = await collect_state(self._mds, self._tls, self._targets, self._records, previous=self._state)
-        # A silent daemon raises the question whether its node is down. The listed objects are too old to answer it.
+        # If a daemon is silent, its node may be down. The listed objects are too old to show that, so read the nodes'
+        # Leases now, to see which kubelets still renew them.
         if self._state.kubernetes and any(scrape.error for scrape in self._state.scrapes):
             self._state.kubernetes = await node_leases.with_renewals(self._kube, self._state.kubernetes)
         for scrape in self._state.scrapes:
@@ -103,11 +104,12 @@ class StateSource:
         self._next_listing = time.monotonic() + pause
         records = await asyncio.to_thread(inventory.convert, objects, self._namespace, failures)
         if "Pod" in failures:
-            # The daemons most likely still run at their last addresses.
+            # Keep `_targets`, because the daemons most likely still run at their last addresses.
             records.unknown["databases"] = failures["Pod"]
         else:
             pods = [each for each in objects if isinstance(each, Pod)]
             self._targets = inventory.find_targets(pods, self._namespace)
+            # `records.pods` has only Curve's own pods and those that use its PVCs, so no other database is queried.
             users = {(each.namespace, each.name) for each in records.pods}
             records.databases = await fetch_databases(pod for pod in pods if (pod.namespace, pod.name) in users)
         self._records = records
@@ -126,6 +128,7 @@ def _reduce(item: KubeObject) -> KubeObject | None:
             return None
         containers = tuple(Container(name=each.name, args=each.args, ports=each.ports) for each in item.spec.containers)
         spec = PodSpec(node_name=item.spec.node_name, volumes=item.spec.volumes, containers=containers)
+        # For one of Curve's own pods that is not scheduled, the diagnosis needs these fields to find the cause.
         if not spec.node_name and not item.claim_names:
             spec = msgspec.structs.replace(spec, affinity=item.spec.affinity, tolerations=item.spec.tolerations)
         return msgspec.structs.replace(item, spec=spec)

@@ -56,7 +56,17 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def survey(options: argparse.Namespace) -> Report:
-    """Examine every path that the options name or that the data directory contains, and erase what they ask for."""
+    """Examine every path that the options name or that the data directory contains, and erase what they ask for.
+
+    A *disk* is a directory or a device with these contents:
+
+        .curve-cluster*    the *markers*, two copies of a file that names the CurveCluster that owns the disk
+        store/             the data of a chunkserver or metaserver
+        store/identity*    the *identity*, two copies of a file with the ID of the cluster that the daemon has joined
+        store/lock         locked while the daemon runs
+
+    The directory of an etcd member is in NAMESPACE-NAME below the data directory.
+    """
     report = Report()
 
     def examine(path: str, identify: Callable[[], str], erase: Callable[[], None]) -> None:
@@ -143,6 +153,7 @@ def _identify_disk(directory: Path) -> str:
     """Return the ID of the cluster whose data a disk holds, or "" if its daemon has never joined a cluster."""
     store = directory / store_owner.STORE
     cluster = store_owner.cluster_of(store)
+    # None means that the identity is corrupt.
     if cluster is None or (cluster and not re.fullmatch(CLUSTER_ID, cluster)):
         return _substitute_id(min(store.glob(f"{store_owner.IDENTITY}*")))
     return cluster
@@ -178,6 +189,7 @@ def _read_cluster_id(database: Path) -> str:
     revisions = {}
     with database.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         for match in _CLUSTER_RECORD.finditer(content):
+            # A MessagePack string has its length in a byte of its own, or in the low five bits of its first byte.
             length = match["long"][0] if match["long"] else match["short"][0] & 0x1F
             revision = sum((byte & 0x7F) << 7 * index for index, byte in enumerate(match["revision"]))
             revisions[revision] = content[match.end() : match.end() + length].decode(errors="replace")

@@ -7,6 +7,11 @@ member has run: it would otherwise return without the votes and entries that it 
 A *learner* is a new member that does not vote yet. A *former* member has been removed, but its data still exists. If it
 is `kept`, that data is not cleaned up. A *shunned* node is avoided because a member has failed to join on it.
 `observed.etcd.known` means that a quorum has confirmed etcd's membership.
+
+After a lost quorum, an administrator can have etcd restarted from one *survivor* with `--force-new-cluster` (see
+`rescue`). The list then has only that member, and `is_forced` is set. The survivor may lack acknowledged changes, so no
+MDS can reach it until the operator has *marked* it: ended all its leases, and set the key that makes the next MDS
+leader restore the metadata from the disks.
 """
 
 from dataclasses import replace
@@ -48,6 +53,7 @@ def sync_members(context: EtcdContext) -> MemberList:
         # A member that has become ready has data, so it must never again start without it.
         members = (replace(each, start="") if context.is_ready(each) else each for each in membership.members)
         membership = replace(membership, members=tuple(members))
+    # Update the parts that depend on time and on the cleanup of former members.
     membership = replace(
         membership,
         members=tuple(with_downtime(context, membership, each) for each in membership.members),
@@ -136,8 +142,8 @@ def _has_lost_quorum(context: EtcdContext, membership: MemberList) -> bool:
     """Return whether etcd has run before and now has no working quorum."""
     view = context.observed.etcd
     serves = view.known and all(kind != CORRUPT for _, kind in view.alarms)
-    # An unfinished first bootstrap is not a loss. That of a recreated etcd is one, so that the administrator can try
-    # again. `origin` is the token with which etcd was last recreated.
+    # An unfinished first bootstrap is not a loss of quorum. An unfinished bootstrap of a recreated etcd counts as one,
+    # so that the administrator can try again. `origin` is the token with which etcd was last recreated.
     begun = bool(membership.origin) or any(each.start != "new" for each in membership.members)
     # A forced member that cannot be marked serves nobody, so the administrator must be able to choose again.
     if membership.is_forced:

@@ -8,7 +8,9 @@ The choice is derived from the current state every time, so the operator can be 
 4. Add, remove or move members as the spec asks. This also adds the replacement of a lost member.
 5. Defragment a member.
 
-While etcd is being restarted from a survivor, the only change is to mark it; see `rescue`.
+After the permanent loss of its quorum, etcd can be *forced*: restarted from one surviving member, which may lack recent
+changes (see `rescue`). The only change then is to *mark* it, by setting the key that makes the next MDS leader restore
+the metadata from the disks.
 
 A member *responds* if it is in `observed.etcd.statuses`. It is *lost* if it must be replaced, for example because
 it has been down (`down_since`) beyond its deadline.

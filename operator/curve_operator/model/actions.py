@@ -1,6 +1,9 @@
 """The actions that a plan can contain, and the plan itself.
 
 Actions are plain data. Each has a `reason`, which is logged when a controller applies it.
+
+A *replacement* gives a certificate authority or the token keyring new keys, for example after a leak. It goes through
+several *phases*, so that the daemons trust the new keys before those are used (see `model.replacement`).
 """
 
 from collections.abc import Sequence
@@ -202,6 +205,8 @@ class ChangeEtcd:
     """Perform one membership or maintenance operation on etcd.
 
     Attributes:
+        step: "mark" records in etcd that it was restarted from a single member and may have lost changes, so that the
+            next MDS leader restores the metadata from the disks.
         address: The host:port of the member that receives the request.
         member: The name of the member to which the operation applies.
         id: The etcd ID of that member.

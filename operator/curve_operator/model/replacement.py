@@ -3,6 +3,10 @@
 The Secrets of the cluster's CA, of etcd's CA and of the token keyring each record their progress in an annotation. It
 is written together with the keys, so the operator can stop at any point, and does not depend on the resource's
 status.
+
+A *request* is a hash of `spec.credentials`, so each change of that section starts a new replacement. The annotation is
+PHASE/REQUEST/RECORDED/WAITED. A phase that waits can time out. The operator adds up the time for which it has worked on
+the phase in `waited`, so a long outage of the operator does not use up the timeout.
 """
 
 from collections.abc import Mapping, Sequence
@@ -57,7 +61,8 @@ class Replacement:
     waited: timedelta = timedelta()
 
     def to_annotation(self) -> str:
-        # Both values are rounded down by the same fraction, so the deadline that follows from them does not drift.
+        # The deadline is `recorded` + timeout - `waited`. Each update advances both values by the same time, so
+        # rounding them down to seconds takes the same fraction from each, and the deadline does not drift.
         return f"{self.phase.value}/{self.request}/{int(self.recorded.timestamp())}/{int(self.waited.total_seconds())}"
 
 

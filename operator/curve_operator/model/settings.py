@@ -198,7 +198,8 @@ class ClusterSettings:
     Attributes:
         confirm_deletion: Whether a deletion may proceed although volumes exist.
         wipe_data: Whether a deletion also erases the data on the nodes.
-        secret_suffix: The end of the names of all Secrets that hold a key; see `secret_names`.
+        secret_suffix: The end of the names of all Secrets that hold a key. It changes when leaked credentials are
+            replaced, because an intruder's open watch on the old name would receive the new keys. See `secret_names`.
         notes: Informational messages about the spec.
         problems: Errors in the spec. While there are any, the operator only renews certificates.
     """

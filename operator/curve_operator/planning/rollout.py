@@ -6,6 +6,17 @@ other fields differ, nothing restarts, and the manifest is applied at once.
 
 An *obstacle* is a reason why a new pod could not start. `planning.scheduling` finds those of the nodes. Those of the
 API server and the images need I/O: the controller checks the plan's `restarts`, and plans again with the `refusals`.
+
+Each reconcile calls `plan_rollout` for each component, which treats each workload as follows:
+
+    Workload                        Action
+    Missing                         It is created, and is *busy*.
+    Current template, not ready     It is busy. Its pods that are stuck on an old template are deleted.
+    Old template, down              It is updated at once, and is busy.
+    Old template, possibly running  It restarts with its failure domain, when the gate is open.
+
+The *gate* is a text that says why no running daemon may be restarted now. It is open if the text is empty, and any busy
+workload closes it. The exception is the chunkservers of local pools, which share no data (see `Independence`).
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -122,9 +133,9 @@ def plan_rollout(
         # While it is unknown whether one daemon runs, no healthy one is restarted either.
         if doubt and not independence:
             gate = doubt
-        # Kubernetes can leave a pod unready after its node recovers, although its containers are ready. Such pods may
-        # be serving, so they alternate: of three etcd members in this state, the first is updated now and becomes
-        # busy, which makes the other two count as running.
+        # Kubernetes can leave a pod unready after its node recovers, although its containers are ready. Such a pod may
+        # be serving, so it counts as down only if no workload is busy. Of three etcd members in this state, the first
+        # is thus updated now and becomes busy, and the other two count as running and wait.
         may_be_serving = bool(busy) and any(map(containers_ready, pods(each.name)))
         if each.is_ready or doubt or each.name in serving or may_be_serving:
             running.append(each.manifest)
@@ -206,7 +217,8 @@ class _Rollout:
             if obstacle.reason is ObstacleReason.NODE_NOT_READY and not self.independence:
                 gate = gate or obstacle.cause
                 due.append(members)
-            # The next component may be updated while single daemons stay behind, but not while a whole one does.
+            # A blocked workload of one daemon, such as a chunkserver, does not hold up the next component. A blocked
+            # workload that runs a whole component does.
             is_finished &= _is_single_daemon(members[0])
         if not due:
             return is_finished
@@ -273,7 +285,7 @@ def report_obstacles(plan: Plan) -> None:
         messages[_MAX_OBSTACLES_SHOWN:] = [f"{len(omitted)} more obstacle(s) to restarts to be removed"]
     reason = next(iter(plan.obstacles)).reason.value
     plan.conditions.append(ConditionUpdate(CONDITION, True, reason, f"waiting for {'; '.join(messages)}"))
-    # The status shows the first entry, and these need a person, unlike the restarts that wait for them.
+    # The status shows only the first entry. Put the obstacles first, because a person must remove them.
     plan.waiting[:0] = messages
 
 

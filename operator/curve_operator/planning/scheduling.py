@@ -104,7 +104,8 @@ class Scheduler:
     def find_obstacle(self, workloads: Sequence[Manifest]) -> Obstacle | None:
         """Return why a pod would find no node if these workloads were updated together, or None."""
         new_pods = [new for workload in workloads for new in self._list_new_pods(workload)]
-        # The requests of each pod that has been placed so far, which replace those of its predecessor.
+        # The new pods are placed one by one, each on the first node that fits. The old pods in `leaving` no longer
+        # count on their nodes. `arrived` has the new pods that have been placed so far, by node.
         leaving = {each.old.name for each in new_pods}
         arrived: dict[str, list[PodSpec]] = defaultdict(list)
         for new in new_pods:
@@ -117,6 +118,7 @@ class Scheduler:
                     break
                 obstacles.append(obstacle)
             else:
+                # No node fits. Report the obstacle of the first candidate.
                 first = obstacles[0]
                 return replace(first, cause=f"{first.cause}, and no other node qualifies") if obstacles[1:] else first
         return None
@@ -126,6 +128,7 @@ class Scheduler:
             return []
         spec = spec_of(workload)
         claim = names.data_claim(workload["metadata"]["name"])
+        # A pod without a PVC gets an empty affinity, which allows every node.
         volume = self._volumes.get(claim) if spec.volume_claim_templates else VolumeAffinity()
         return [_NewPod(pod, spec.template.spec, volume) for pod in pods[: spec.replicas]]
 

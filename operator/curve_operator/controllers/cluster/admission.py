@@ -88,7 +88,11 @@ def _build_pod(workload: Manifest) -> Manifest:
 
 
 def check_quota(quota: ResourceQuota, restarts: Sequence[Restart]) -> dict[str, Obstacle]:
-    """Return an obstacle for each StatefulSet that the quota counts, if it would be exceeded after all the restarts."""
+    """Return an obstacle for each StatefulSet that the quota counts, if it would be exceeded after all the restarts.
+
+    A `Restart` has the pods that are stopped, and the StatefulSet (`workload`) that creates their successors. The
+    quota's present usage includes the old pods, so only the difference between new and old (`growth`) is added to it.
+    """
     growth: Amounts = {}
     counted = []
     for restart in restarts:
@@ -98,7 +102,8 @@ def check_quota(quota: ResourceQuota, restarts: Sequence[Restart]) -> dict[str, 
         counted.append(restart.name)
         for old in restart.pods:
             before = _usage(old.spec)
-            # A LimitRange gives the new pod the same defaults as the old one.
+            # If the old pod has a request or limit that the template lacks, assume that a LimitRange has added it as a
+            # default, and will add it to the new pod too.
             for key, amount in (before | _usage(new)).items():
                 freed = before.get(key, 0) if _counts(quota, old.spec) else 0
                 growth[key] = growth.get(key, Decimal()) + amount - freed
@@ -127,6 +132,7 @@ def _usage(spec: PodSpec) -> Amounts:
 def _counts(quota: ResourceQuota, spec: PodSpec) -> bool:
     """Return whether a daemon's pod is within the scopes of a quota."""
     has_resources = not total_requests(spec).keys().isdisjoint(("cpu", "memory"))
+    # List the scopes that the pod is in as if they were labels, so that a label selector can evaluate `scopeSelector`.
     scopes = {"NotTerminating": "", "NotBestEffort" if has_resources else "BestEffort": ""}
     if spec.priority_class_name:
         scopes["PriorityClass"] = spec.priority_class_name

@@ -48,7 +48,8 @@ def find_timeout(context: PlanContext, phase: Phase) -> timedelta:
     if phase is not Phase.RENAMING:
         return PHASE_TIMEOUT
     # The deadline is extended only for restarts that have begun. A large cluster can thus finish its restarts, but
-    # gives an intruder who blocks them no more time than a small one.
+    # gives an intruder who blocks them no more time than a small one. A StatefulSet's restart has begun (it is in
+    # `moved`) when its template no longer mounts any Secret with an old name.
     objects = context.observed.objects
     superseded = set(context.settings.superseded_secrets(objects.of_kind(Secret)))
     moved = [
@@ -62,7 +63,10 @@ def find_timeout(context: PlanContext, phase: Phase) -> timedelta:
 
 
 def plan_forced_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[str]:
-    """Restart together the pods that may not have loaded the keys of an overdue phase. Return the names to wait for."""
+    """Restart together the pods that may not have loaded the keys of an overdue phase.
+
+    Returns the names of the etcd StatefulSets and of the other pods for which the phase must still wait.
+    """
     waited_for = _plan_etcd_restarts(context, plan, phase)
     # The earlier phases need not restart a pod that has not confirmed. At worst, it loses its connections until its
     # files are updated. But the replacement must not be reported as complete while a pod may accept the old keys.
@@ -76,6 +80,8 @@ def _plan_etcd_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[
     observed = context.observed
     if context.settings.etcd.external:
         return []
+    # `trust` is a hash of the CAs that a member would load now. ANNOTATION_TRUST has the hash with which a pod was
+    # created. Members with another hash get a new template, and their pods are deleted.
     trust = etcd.desired_trust(context)
     waited_for = []
     for manifest in etcd.member_workloads(context):
@@ -112,7 +118,8 @@ def _plan_unconfirmed_restarts(context: PlanContext, plan: Plan) -> list[str]:
             plan.add(
                 Delete(Pod, pod.name, f"{pod.name} has not confirmed by the deadline that it refuses the old keys")
             )
-        # A restarted pod has started with the present Secrets, so it is waited for only if it reports otherwise.
+        # A restarted pod has started with the present Secrets, so its silence counts as a confirmation. If it has
+        # sent a report and is still unconfirmed, that report shows the wrong keys, and the phase waits.
         if not is_restarted or pod.name in context.observed.credentials.reports:
             waited_for.append(pod.name)
     return waited_for

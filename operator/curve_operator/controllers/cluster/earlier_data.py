@@ -3,6 +3,10 @@
 Before the first daemon is created, a *survey* Job on each node looks at the cluster's disks and at the data directory.
 It erases the data of the clusters that `spec.earlierData.erase` names, and reports the rest in its termination message.
 A cluster that has or had daemons is never surveyed, so the choice has no effect on it. This module performs no I/O.
+
+To *adopt* an earlier cluster, which `spec.earlierData.adopt` names by its ID, is to continue it with all its volumes
+and files. `layout` is the desired placement of the daemons, and `observed.claims` has the PVCs on which daemons keep
+their data. A message that holds up the cluster is worded to follow "waiting for".
 """
 
 import json
@@ -87,7 +91,8 @@ def plan_survey(
             plan.add(Delete(Job, job.name, "its search for the data of earlier clusters is no longer needed"))
     if observed.surveys is None:
         return True
-    # A cluster that stores nothing on its nodes adopts the earlier one by finding its PVCs.
+    # Without Jobs, the cluster stores nothing on its nodes, and it adopts an earlier one by finding that one's PVCs.
+    # It may start unless it is to adopt and there are none, which `_decide` reports.
     if not jobs and (observed.claims or not settings.earlier_data.adopt):
         return True
 
@@ -112,6 +117,7 @@ def plan_survey(
     # The condition names a problem, so False lets the daemons start. True and Unknown hold them back.
     if condition is None or condition.ok is False:
         return True
+    # The cluster is held up. Delete the old Jobs whose result may change, so that a later reconcile repeats them.
     plan.wait_for(condition.message)
     for node, survey in surveys.items():
         # The disk with the data to adopt may be mounted later, on any node.
@@ -150,7 +156,7 @@ def _decide(
     if choice.adopt in found:
         # Errors do not matter here. A cluster survives the loss of a node or disk, and rejects those of other clusters.
         return _decide_adoption(settings, layout, found, used)
-    # Data that is to be erased remains only after an error.
+    # Data that is to be erased needs no choice. It is still found only if erasing has failed, which is reported below.
     if undecided := {cluster: places for cluster, places in found.items() if cluster not in choice.erase}:
         options = [f"to `erase: [{', '.join(sorted({*found, *choice.erase}))}]`, which destroys that data"]
         # Data whose cluster ID cannot be read has a substitute ID, `unknown-HASH`. It is not offered for adoption.

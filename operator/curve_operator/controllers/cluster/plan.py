@@ -45,6 +45,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     )
     context = PlanContext(settings, observed, layout, now)
     hosts = [settings.etcd_host(name) for name in context.membership.names]
+    # Both cases return below, so only the renewal of the certificates is planned for them.
     if settings.problems or settings.paused:
         plan_renewal(settings, observed, now, plan)
         etcd_ca.plan_renewal(settings, observed, hosts, now, plan)
@@ -58,12 +59,15 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
             f"annotation {names.ANNOTATION_PAUSE} to be removed; until then the operator only renews certificates"
         )
         return plan, layout
+    # After a leak, the Secrets move to new names before they get new keys, because an intruder may still be watching
+    # the old names. Nothing else may be planned until the missing step of that move has been applied.
     if step := renaming.find_missing_step(settings, observed):
         plan.add(step)
         plan.wait_for("the Secrets to be written under new names")
         return plan, layout
     plan_secrets(settings, observed, now, plan)
     etcd_ca.plan_etcd_ca(settings, observed, hosts, now, plan)
+    # This advances a replacement of leaked keys. It must follow the routine changes above, because it waits for them.
     plan_replacement(context, plan)
     plan_tls_mode(settings, observed, plan)
     for node in layout.missing_nodes:
@@ -84,10 +88,13 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
                 f"cannot create chunkservers on paths of another cluster: {text}",
             )
         )
+    # Before a new cluster's first daemon is created, a *survey* Job on each node looks for the data of an earlier
+    # cluster. No daemon starts until the user has chosen to adopt or to erase that data.
     if not earlier_data.plan_survey(settings, observed, layout, now, plan):
         # The pods of the CSI drivers mount this, and can start meanwhile.
         plan_objects(plan, [manifests.client_config_map(settings)], observed.objects)
         return plan, layout
+    # These are the objects besides the workloads, such as Services and ConfigMaps. `advance` plans the workloads.
     plan_objects(
         plan,
         [

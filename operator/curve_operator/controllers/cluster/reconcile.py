@@ -59,7 +59,11 @@ class ClusterReconciler:
         self._connections.clear()
 
     def has_reported(self, cluster: CurveCluster) -> bool:
-        """Return whether a cluster's status has the health and the rescue time that its last reconcile has observed."""
+        """Return whether a cluster's status has the health and the rescue time that its last reconcile has observed.
+
+        Until then the status may be outdated, because the operator may have been down during a whole outage. The
+        *rescue time* says since when a rescue, which may have lost writes, has been waiting to be accepted.
+        """
         listed = cluster.status.get("health"), cluster.status.get("rescueTime", "")
         return self._reported.get(f"{cluster.namespace}/{cluster.name}") == listed
 
@@ -107,10 +111,14 @@ class ClusterReconciler:
             settings = replace(settings, problems=(*settings.problems, *dict.fromkeys(taken.values())))
         # Plan in a thread. With many nodes and a busy CPU it takes seconds, and the Lease must be renewed meanwhile.
         plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
-        # A refusal only removes restarts from the plan, so those that remain have been checked.
+        # A daemon is restarted only if its new pod can start. Two things are checked: a Job runs the new image on the
+        # daemon's node (an *image check*), and a dry run shows whether the API server admits the new pod.
         checks = plan_image_checks(settings, observed, plan.restarts, now)
+        # An image check whose own pod is not admitted is left out, because it would prevent the upgrade for ever.
         if refused := await find_refused_jobs(self.kube, checks.unstarted):
             checks = plan_image_checks(settings, observed, plan.restarts, now, refused)
+        # Plan again without the restarts that have not passed both checks. This adds no restart, so the new plan needs
+        # no further check.
         if refusals := checks.obstacles | await find_refusals(self.kube, settings.namespace, plan.restarts):
             observed = replace(observed, refusals=refusals)
             plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)

@@ -1,6 +1,8 @@
 """Plan the move of a cluster's Secrets to new names, which precedes the creation of new keys after a leak.
 
-An intruder may still be watching the old names (see `model.secret_names`). The move has three steps:
+A change of `spec.credentials` requests new keys, and their replacement goes through several *phases*, of which this
+move is one (see `model.replacement`). The move is needed because an intruder may still have a Kubernetes watch on the
+old names, and would receive the new keys (see `model.secret_names`). It has three steps:
 
 1. The Secrets are copied, with the old keys, to names with a new suffix. The originals are then *superseded*.
 2. The new names change the pod templates, so the usual rollouts restart the daemons.
@@ -31,6 +33,7 @@ def find_missing_step(settings: ClusterSettings, observed: ObservedCluster) -> C
     if not secrets and not settings.secret_suffix and settings.credentials.request:
         return RenameSecrets("the default names of the Secrets may be watched")
     # Complete an interrupted copy. A Secret that is missing would otherwise count as lost, and get new keys.
+    # A Secret may have several superseded versions. `serial_of` sorts them oldest first, so the newest one is copied.
     newest_sources = {
         with_suffix(name, settings.secret_suffix): name
         for name in sorted(settings.superseded_secrets(secrets), key=serial_of)

@@ -140,6 +140,7 @@ def _etcd_members_to_report(context: PlanContext) -> MemberList:
     A list with changes that are not made must not be reported, because a lost list is later rebuilt from the status.
     """
     settings = context.settings
+    # A cluster that has never had daemons starts none until *survey* Jobs have searched its nodes for earlier data.
     may_wait_for_survey = context.observed.surveys is not None
     if settings.problems or settings.paused or context.observed.deleting or may_wait_for_survey:
         return load_or_rebuild(settings, context.observed)
@@ -147,7 +148,10 @@ def _etcd_members_to_report(context: PlanContext) -> MemberList:
 
 
 def _rescue_time(observed: ObservedCluster, now: datetime) -> str:
-    """Return since when a rescue has been seen to await its acceptance, or "" if none does."""
+    """Return since when a rescue has been seen to await its acceptance, or "" if none does.
+
+    In a *rescue*, volumes continue from replicas that may lack writes. The administrator accepts it after a check.
+    """
     before = observed.status.rescue_time
     if not observed.mds.known:
         return before
@@ -155,6 +159,7 @@ def _rescue_time(observed: ObservedCluster, now: datetime) -> str:
 
 
 def _etcd_outage(context: PlanContext, membership: MemberList) -> EtcdOutage | None:
+    """Return None unless etcd has lost its quorum. `token` is the value by which a user confirms its recreation."""
     token = confirmation_token(context.settings, membership)
     return EtcdOutage(token=token, survivors=find_survivors(context.etcd, membership)) if token else None
 

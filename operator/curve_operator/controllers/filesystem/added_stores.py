@@ -12,8 +12,8 @@ on a volume also has a *number*, which is in the names of its volume and pods. N
     2    1        draining   a volume that was added, and is no longer wanted
 
 A store is `open`, then `draining` while its objects are copied to another store, `moved` until every mount knows of
-that, and at last `removed`. Only then is its volume deleted. That phase is final, so even an outdated table cannot
-cause the loss of data.
+the move, and at last `removed`. Only then is its volume deleted. A store never leaves the phase `removed`, so this is
+safe even if the operator has read an outdated table.
 
 The helpers return what is still *pending*, as messages for the status. `observed.reported` is what the MDS says now.
 """
@@ -108,6 +108,8 @@ def _plan_volumes(
         # The caller plans the first store.
         if store.number == 0:
             continue
+        # `plan_servers` plans a store's volume and object servers, and returns why they are not ready. With `has_data`,
+        # it reports a missing volume instead of creating one. `plan_removal` returns whether anything is left.
         if store.phase is not StorePhase.REMOVED or _may_hold_other_data(observed, store.number):
             pending += plan_servers(desired, observed, store.number, now, plan, has_data=True)
         elif plan_removal(observed, store.number, now, plan):

@@ -50,6 +50,7 @@ class FilesystemRecord:
     """A file system as recorded in the MDS.
 
     Attributes:
+        store: The URL of its first object store. `stores` is its table of stores.
         state: "creating", "ready" or "deleting".
         mounts: The node:path of each mount.
     """
@@ -117,7 +118,8 @@ class ReportedState:
         space: What occupies the object store.
         added_volumes: The volumes at the paths of the additional stores, by number.
         added_options: The options that the MDS holds for the additional stores, by location.
-        guests: The other file systems to which an administrator has given a store of this resource, by its number.
+        guests: For each store of this resource, by number, the names of the other file systems that use it too.
+            Those that were created in the first store (number 0) are listed in `sharing` instead.
         snapshots: The names of the file system's snapshots.
     """
 
@@ -271,7 +273,8 @@ class ObservedFilesystem(ObservedResource):
     def own_record(self, store: str) -> FilesystemRecord | None:
         """Return the MDS's description of this resource's file system, or None if it has none.
 
-        A file system of the same name with another object store, or in another cluster, does not count.
+        `store` is the URL of the object store that the spec asks for. A file system of the same name with another
+        object store, or in another cluster, does not count.
         """
         record = self.reported.record
         return record if record is not None and record.store == store and not self.is_from_other_cluster else None

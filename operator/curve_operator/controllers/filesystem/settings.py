@@ -72,10 +72,9 @@ class FilesystemSettings:
     def store_reached_by(self, location: str) -> int | None:
         """Return the number of this file system's object store that a URL may refer to, or None if there is none.
 
-        Every DNS name of the store's Service counts, with or without the namespace and the domain.
-
-        Unlike `store_number`, this therefore also recognizes a URL that an administrator has written for another file
-        system.
+        This finds other file systems that keep their data in one of these stores. An administrator may have written
+        their URLs by hand, so unlike `store_number`, it accepts every DNS name of the store's Service, with or without
+        the namespace and the domain.
         """
         host = rf"{names.store_name(self.name)}(?:-([1-9][0-9]*))?(?:\.{self.namespace}(?:\.svc[^:]*)?)?"
         match = re.match(rf"curve://{host}(?:[:/]|$)", location.lower())

@@ -10,8 +10,12 @@ Each reconcile plans the first of these steps that is unfinished:
 If the cluster cannot be reached, steps 1 and 3 are skipped, and the condition DataRemoved says what remains.
 
 `desired.confirmed` means that an administrator has accepted the loss of data. `observed.reported` is what the cluster
-has answered. `observed.volume` is the volume of the first store, or None if the cluster has not reported it or it is
-not this file system's. Its `data` is a label with the file system's ID, which step 1 replaces with DELETED.
+has answered.
+
+Each store has its own object servers and volume. The *first* store is the one in which the file system was created, and
+`observed.objects` and `observed.volume` describe it. `added_objects` and `added_volumes` describe the others, by their
+numbers. `observed.volume` is None if the cluster has not reported the volume, or if it is not this file system's.
+`observed.volume.data` is a label with the file system's ID, which step 1 replaces with DELETED.
 """
 
 from datetime import datetime, timedelta
@@ -85,8 +89,8 @@ def _plan_filesystems(desired: FilesystemSettings, observed: ObservedFilesystem,
 def _make_deletion(desired: FilesystemSettings, record: FilesystemRecord) -> DeleteFilesystem:
     """Return the call that deletes a file system.
 
-    That normally deletes its data objects one by one. This is needless in a store on one of this resource's volumes,
-    which are deleted whole. It could also hang there, if the object servers are not running.
+    The call normally deletes the data objects one by one. It is told to skip the stores on this resource's volumes,
+    because those volumes are deleted whole, and because it could hang if their object servers are not running.
     """
     stores_on_volumes = tuple(store_id for store_id, url in record.locations.items() if _is_on_own_volume(desired, url))
     # An unfinished creation may never have reached its store.

@@ -157,6 +157,8 @@ def plan_sweep(
             minimum_days = classes[content.class_name].minimum_days
             is_due = days >= max(minimum_days, _find_days_to_keep(selection, content, keep_days))
             is_expired = is_due or _is_expired_by_schedule(content, minimum_days, ages)
+            # A class has a *hold* while disks may have been lost and no administrator has checked the data. Its ready
+            # snapshots may then be the last copy, so none expires (see `holds`).
             if is_expired and not (content.ready and classes[content.class_name].hold):
                 result.expired.append(content)
         if keep != content.keep:

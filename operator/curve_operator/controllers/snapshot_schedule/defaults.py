@@ -64,7 +64,11 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Clusters:
-    """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class."""
+    """The cluster of each CSI driver, and the drivers that a schedule covers with each backup class.
+
+    A *backup class* is a VolumeSnapshotClass with `type: backup`. `holds` is not used in this module. It says for each
+    driver why its scheduled snapshots must not expire now, for example because a rescue has not been accepted yet.
+    """
 
     by_driver: dict[str, Cluster] = field(default_factory=dict)
     backup_drivers: dict[str, list[str]] = field(default_factory=dict)
@@ -85,7 +89,10 @@ class Defaults:
 
 
 async def read_clusters(kube: KubeClient, is_stale: IsStale | None) -> Clusters:
-    """Return the clusters that a backup class names in its annotation."""
+    """Return the clusters that a backup class names in its annotation.
+
+    `is_stale` tells whether a cluster's status may be too old to show a rescue. It affects only `Clusters.holds`.
+    """
     # The lists are strict, because the default schedules of a cluster that is missing from the result are deleted.
     listed = [each async for each in kube.list(CurveCluster, strict=True, missing_ok=True)]
     targets = {f"{each.namespace}/{each.name}": each.spec.get("backup") for each in listed}
@@ -133,6 +140,7 @@ async def find_defaults(
     CLAIMS_NEEDING_BACKUP.clear()
     OPTED_OUT_CLAIMS.clear()
     for namespace, labeled in claims.items():
+        # This fills `claim.schedules` with a tenant's schedule that selects the PVC, if there is one.
         assign_schedules(labeled, own.get(namespace, ()))
         for claim, _ in labeled:
             cluster = clusters.by_driver[claim.driver]
@@ -163,6 +171,7 @@ def _find_own_schedules(clusters: Clusters, schedules: Iterable[ListedSchedule])
     for each in schedules:
         resource = each.resource
         drivers = clusters.backup_drivers.get(resource.spec.get("volumeSnapshotClassName", ""))
+        # An oversized schedule was listed without its selector, so the PVCs that it selects are unknown.
         if drivers and not (each.is_default or each.is_oversized or resource.spec.get("suspend")):
             selector = msgspec.convert(resource.spec.get("selector") or {}, LabelSelector)
             found[resource.namespace].append(Candidate(Schedule(name=resource.name, kind=BACKUP), selector, drivers))

@@ -1,5 +1,8 @@
 """Read and patch the Kubernetes objects that both the reconciles of schedules and the sweeps need.
 
+A *schedule* is a CurveSnapshotSchedule, which takes VolumeSnapshots of PVCs and deletes them when they *expire*. Any
+tenant can create one, so the operator keeps only the parts of a schedule that have a bounded size.
+
 A *sweep* is a periodic pass that expires the snapshots which no schedule manages any more.
 
 A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Curve's other CSI driver. The class that
@@ -109,7 +112,11 @@ async def get_classes(kube: KubeClient, name: str) -> ScheduleClasses:
 
 
 def parse_class(snapshot_class: VolumeSnapshotClass, holds: Holds) -> SnapshotClass:
-    """Summarize a VolumeSnapshotClass. Raises InvalidArgument if its minimum age is not a number."""
+    """Summarize a VolumeSnapshotClass. Raises InvalidArgument if its minimum age is not a number.
+
+    `holds` says for each CSI driver why none of its ready snapshots may expire at present, or "" if they may. They are
+    held while they may be the last copy of writes that the cluster has lost in a rescue from a minority of replicas.
+    """
     annotations = snapshot_class.metadata.annotations
     delete_expired = annotations.get(ANNOTATION_DELETE_EXPIRED) == "true"
     days = annotations.get(ANNOTATION_MINIMUM_DAYS, str(DEFAULT_MINIMUM_DAYS if delete_expired else 0))
@@ -119,6 +126,7 @@ def parse_class(snapshot_class: VolumeSnapshotClass, holds: Holds) -> SnapshotCl
             where=f"VolumeSnapshotClass {snapshot_class.name}",
             todo="Set it to a whole number of days",
         )
+    # A snapshot that is not a backup is stored with its volume. This is unrelated to local volumes.
     is_local = snapshot_class.parameters.get("type") != "backup"
     is_retained = snapshot_class.deletion_policy == "Retain"
     return SnapshotClass(int(days), is_local, delete_expired, is_retained, holds.get(snapshot_class.driver))

@@ -6,7 +6,11 @@ compare chronologically.
 
 Depending on its class, a VolumeSnapshot is a backup or a *local* snapshot, which is stored with its volume. If a limit
 refuses a new local snapshot, the schedule *makes room* by deleting older ones early. While a class has a *hold*, none
-of its ready snapshots expires (see `holds`).
+of its ready snapshots expires, because they may be the last copy of writes that a rescue of the cluster has lost.
+
+`observed.claims` are the selected PVCs. `observed.bound` names the PersistentVolumes that still have a PVC, and the PVC
+of any other history is *gone*. A *default* schedule is one that the operator creates, so that PVCs get backups without
+any action of their tenant. For it, a PVC that it no longer covers counts as gone too.
 """
 
 from collections import defaultdict
@@ -121,6 +125,7 @@ def _plan_run(
     `newest` has the newest VolumeSnapshot of each selected PVC. Return the status and the VolumeSnapshots to create.
     """
     last_run = status.last_schedule_time
+    # A PVC is *busy* while its newest snapshot is in progress.
     busy = {each.volume for each in newest if not each.ready and not each.error}
 
     # A scheduled run skips the busy PVCs. A previous run in the future means that the clock has jumped back, and must
@@ -140,6 +145,7 @@ def _plan_run(
     if observed.claims and sum(each.ready and each.run == last_run for each in newest) == len(observed.claims):
         succeeded = {"last_successful_time": last_run, "completed_request": status.started_request}
         return status.model_copy(update=succeeded), []
+    # Otherwise, try again within the same run for each PVC whose backup has failed permanently.
     return status, runs.replace_failed(resource, observed.claims, newest, ages.now)
 
 
@@ -174,6 +180,7 @@ def choose_for_quota(observed: Observed, count: int) -> list[str]:
 
     Their backups stay in the bucket, like those of any deleted VolumeSnapshot. Each PVC keeps its newest intact one.
     """
+    # A class is *retained* if it has the policy Retain. Deleting the VolumeSnapshots of others would delete their data.
     retained = {name for name, each in observed.classes.items() if each.retained}
     ready = sorted(each for each in observed.snapshots if each.ready and each.class_name in retained)
     newest = {each.volume: each for each in ready if not each.lost and each.volume in observed.bound}

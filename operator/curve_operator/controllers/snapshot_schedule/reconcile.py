@@ -11,6 +11,9 @@ outlive their PVC or namespace.
 
 A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Curve's other CSI driver. A *default
 schedule* is one that the operator creates for the PVCs that no other one backs up (see `defaults`).
+
+A *hold* keeps the ready snapshots of a cluster from expiring. It lasts while a *rescue* (a recovery from lost disks
+that may have lost writes) has not been accepted, or while `is_stale` says that the cluster's status may not show one.
 """
 
 import asyncio
@@ -175,6 +178,7 @@ async def _reconcile_default(
         schedule = await defaults.enforce_spec(kube, schedule, spec)
         covered = wanted.volumes.get((namespace, name), ())
         # Every namespace has such a schedule, so one that has nothing to do must not cost any requests.
+        # It has something to do if its message still reports a hold that has ended.
         status = read_status(ScheduleStatus, schedule.resource.status)
         if not plan.is_idle(schedule.resource, len(covered), now) or holds.has_ended(status.message):
             status = await _reconcile(kube, schedule, {each: volumes[each] for each in covered}, now, holds)
@@ -213,6 +217,8 @@ async def _reconcile(
     # New snapshots come first, because the driver waits only briefly for those that it must take at one instant.
     over_quota: list[Manifest] = []
     creation_error = await attempt_all([partial(_create, kube, each, over_quota) for each in planned.create])
+    # The *upkeep* is all other changes. `mark` records when a snapshot's PVC was found to be gone. `made_room` records,
+    # on a snapshot that a limit has refused, how many older ones are deleted for it.
     annotate = partial(_annotate, kube, namespace)
     upkeep = [partial(annotate, name, retention.ANNOTATION_VOLUME_DELETED, at) for name, at in planned.mark.items()]
     upkeep += [

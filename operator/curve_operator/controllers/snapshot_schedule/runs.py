@@ -67,7 +67,8 @@ def replace_failed(
 ) -> list[Manifest]:
     """Return a new VolumeSnapshot for each PVC whose `newest` backup has failed, as after a long outage of the bucket.
 
-    It belongs to the same run and set, so the schedule reports it if the PVCs were not captured at one instant.
+    The replacement keeps the run and the set of the failed one. It is taken later than the rest of that set, so the
+    schedule then reports that the PVCs were not captured at one instant.
     """
     by_volume = {claim.volume: claim for claim in claims}
     manifests = []

@@ -7,6 +7,11 @@ contents. `abandoned` decides which to annotate and which to delete, and this mo
 Depending on its class, that data is a snapshot in the cluster or a *backup* in the backup target. Deleting a content
 with the policy Delete deletes the data too.
 
+A snapshot is *abandoned* if its PVC is gone and no schedule manages it, or if its VolumeSnapshot was deleted and has
+left the content. While a class has a *hold*, none of its ready snapshots expires, because they may be the last copy of
+writes that a rescue of the cluster has lost. `is_stale` tells whether a cluster's status may be too old to show a
+rescue, which causes a hold too.
+
 A schedule's `keepDeletedDays` says how long its abandoned snapshots are kept. The schedule and the sweep both copy it
 into an annotation of each content, so that it still applies after the schedule has been deleted.
 """
@@ -82,8 +87,8 @@ async def sweep(kube: KubeClient, now: datetime, is_stale: IsStale | None = None
     bound = {each.handle for each in (await list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(schedule_names=schedule_names, keep_days=keep_days, bound=bound)
     selection = await _select_contents(kube, observed)
-    # That list can take long. If keepDeletedDays was raised meanwhile, the old value would overwrite the new one in the
-    # annotations, so read the specs again.
+    # Listing the contents can take long. If keepDeletedDays was raised meanwhile, the old value would overwrite the new
+    # one in the annotations, so read the specs again.
     specs = await _list_specs(kube)
     selection.observed = replace(observed, keep_days=_get_keep_days(specs))
     classes = await _read_classes(kube, selection.class_names, await _read_holds(kube, is_stale))
