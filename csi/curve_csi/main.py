@@ -82,10 +82,14 @@ class Driver:
         options = self._options
         if options.role in ("controller", "all"):
             self._cluster = Cluster(self._load_client_config())
+            # `recover` has the names, by kind, of the drivers whose pods are recovered. `ClaimRecorder` saves what is
+            # needed to recreate their PVCs in the annotations of the PersistentVolumes.
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(create_recovery(options, self._cluster).run()))
                 kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
                 self._background_tasks.append(asyncio.create_task(ClaimRecorder(kube, options.recover.values()).run()))
+            # `cluster_resource` names a CurveCluster. With it, `AutoRestore` fills new PVCs from the backups that its
+            # `spec.backup.restoreFrom` names.
             if self._is_replicating or options.cluster_resource:
                 self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
             if self._kube is not None and self._is_replicating:
@@ -141,8 +145,8 @@ class Driver:
                 restoring = AutoRestore(controller, self._kube, self._cluster, options)
                 controller = cast(csi_pb2_grpc.ControllerServicer, restoring)
             if self._kube is not None and self._is_replicating:
-                # A guard intercepts the calls that concern replicated PVCs. It sees them first, because replicated data
-                # is newer than a backup.
+                # A guard intercepts the calls that concern replicated PVCs. It wraps `AutoRestore`, and so sees them
+                # first, because replicated data is newer than a backup.
                 kind = BlockGuard if options.kind == "block" else SharedGuard
                 guard = kind(controller, self._kube, options.replication_namespace, self._cluster, options.driver)
                 controller = cast(csi_pb2_grpc.ControllerServicer, guard)

@@ -5,6 +5,10 @@ needs a missing key or a newer version. The ID tells its *series*, which is the 
 
 A PVC never gets an older backup or an empty volume because something is wrong with its newest backup. It waits until
 the cause is removed, or until its annotation RESTORE_FROM names a backup or asks for an empty volume.
+
+A namespace may have been deleted and created again for another tenant, who must not get the earlier tenant's data.
+`NamespaceHistory` detects that from the namespace UIDs in the backups. `Recency` sorts backups from the oldest to the
+newest, except that one with a time in the future comes first.
 """
 
 from collections import defaultdict
@@ -91,6 +95,7 @@ class Catalog:
         self._former = former
         self._now_ms = now_ms
         self._by_claim: dict[str, list[ClaimBackup]] = defaultdict(list)
+        """The backups that `former` has made of each PVC, up to its time."""
         self._later: set[str] = set()
         """The PVCs that have backups after the time of `former`."""
         self._namespaces: dict[str, NamespaceHistory] = defaultdict(NamespaceHistory)
@@ -136,7 +141,7 @@ class Catalog:
             self._by_claim[claim].append(found)
         else:
             self._later.add(claim)
-        # A later backup also shows who has had the namespace last.
+        # Backups after the time of `former` count here too, because they show which namespace had the name last.
         self._namespaces[claim.partition("/")[0]].add(found.namespace_uid, self._recency(found))
 
     def _recency(self, backup: ClaimBackup) -> Recency:
@@ -209,11 +214,13 @@ class Catalog:
 
     def _check_may_be_empty(self, claim: str) -> None:
         """Raise FailedPrecondition if a mistake may be the reason why a PVC has no backup to use."""
+        # The PVC has backups, so `_list_history` must have left them all out.
         if claim in self._by_claim:
             raise FailedPrecondition(
                 "its backups belong to an earlier namespace of the same name, which may have had another tenant",
                 todo=f"An administrator can restore it with `kubectl curve restore`. {FOR_EMPTY_VOLUME}",
             )
+        # The chosen time is before the first backup of this PVC, or before that of every PVC.
         if claim in self._later or (self._later and not self._by_claim):
             raise FailedPrecondition(
                 f"cluster {self._former} has only later backups for it",

@@ -113,9 +113,12 @@ class AutoRestore:
         self, request: csi.CreateVolumeRequest, context: Any, claim: PersistentVolumeClaim, record: StoredRecord
     ) -> csi.CreateVolumeResponse:
         """Create the volume of a PVC whose restore has not begun, either from a backup or empty."""
+        # A user can name a particular backup in this annotation, which overrides the rule of one restore for each name.
         is_chosen_by_user = RESTORE_FROM in claim.metadata.annotations
         spec = await self._read_spec()
-        # An adopted cluster keeps its ID, so this also applies if the setting names the present cluster.
+        # A new CurveCluster can *adopt* the disks of an old one, whose volumes then have data but no PersistentVolumes.
+        # A PVC gets neither a backup nor an empty volume while such a volume is labelled with its name. An adopted
+        # cluster keeps its ID, so this check also applies if the setting names the present cluster.
         expects_data = spec.get("backup", {}).get("restoreFrom") and not is_chosen_by_user
         if expects_data and spec.get("earlierData", {}).get("adopt"):
             await self._adopted.check_none_left(f"{claim.namespace}/{claim.name}", request.name)
@@ -157,6 +160,7 @@ class AutoRestore:
         try:
             backups = await self._listing.get_catalog(former)
             if is_repeated:
+                # This fails if the present cluster has backed up that earlier PVC, because the former's data is older.
                 backups.check_not_superseded(name, await self._backend.cluster_id())
             backup = backups.choose(name) if chosen_id is None else backups.find(name, chosen_id)
             if backup is None:

@@ -1,5 +1,9 @@
 """Remember which backup each CreateVolume request restores, and which PVCs have had their backup.
 
+After a reinstallation, the CSI controller fills each new PVC from the backup that a *former* Curve cluster made of the
+PVC with the same name (see `controller`). With the record, a repeated request continues with the same backup. A later
+PVC of that name is normally empty, because the user may have deleted the first one to get rid of its data.
+
 The record must outlive its PVC, and a tenant must not be able to write it. It is therefore an annotation of a Lease in
 Curve's namespace, with one Lease for each PVC name. The controller may write Leases anyway, whereas the permission to
 write ConfigMaps would let it change the configuration of the daemons.

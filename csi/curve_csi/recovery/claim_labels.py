@@ -1,6 +1,10 @@
 """Copy the PVC of each PersistentVolume into the labels of its volume or quota directory, where metrics find it.
 
 CreateVolume sets the same labels. This covers volumes that are older, were provisioned manually or were bound again.
+
+The recovery controller calls `reconcile` periodically, and each call is a *round*. A *quota directory* is the storage
+of a PVC in a shared file system. A label with an empty value removes that label, whereas an empty dictionary of labels
+changes nothing.
 """
 
 import asyncio
@@ -74,7 +78,8 @@ class ClaimLabeler:
     async def reconcile(self, volumes: list[PersistentVolume]) -> None:
         """Update the PVC labels of volumes and quota directories from these PersistentVolumes. Raises CurveError."""
         current = await asyncio.to_thread(choose_labels, volumes, self._drivers, await self._filesystems.cluster_id())
-        # Clear only what has lost its PersistentVolume, because a new volume does not have one yet.
+        # Clear the labels of storage that had a PersistentVolume in the previous round and has none now. Other storage
+        # without one is left alone, because it may be a new volume whose PersistentVolume does not exist yet.
         wanted = {key: claims.labels_for("", "", "") for key in self._previous} | current
         # What must be cleared is remembered until a round has succeeded.
         self._previous = wanted

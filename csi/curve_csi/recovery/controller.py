@@ -10,6 +10,9 @@
     refusals         Shows refused databases as events, and fences a failed node's mount that others are waiting for.
     holders          Detaches the volumes whose VolumeAttachment was force-deleted (*orphaned* attachments).
 
+A *refusal* occurs when a mount cannot use a ReadWriteOnce PVC on a shared file system, or an SQLite or LMDB database in
+a shared PVC, because the mount of another node has it.
+
 `options.recover` has the names of the drivers to look after, by their kind: "block" or "fs". `options.node_loss_after`
 is the number of seconds without heartbeats after which a node can be declared lost, or 0 if none ever is. The
 *inventory* is the MDS's list of the volumes and mounts of each node.

@@ -5,8 +5,12 @@ influence it.
 
 Fencing makes the storage reject a node's writes. It gives a block volume a new epoch, and a volume counts as unopened
 until its node has opened it in that epoch. A fenced file system mount disappears from the MDS's list. A running pod
-that uses an unopened volume, or a file system that its node no longer has mounted, therefore has a dead mount. So
-has a pod from before a rescue of its file system, even if the node has mounted that again for another pod.
+that uses an unopened volume, or a file system that its node no longer has mounted, therefore has a dead mount.
+
+A *rescue*, in which a copyset continues from a minority of its replicas, ends all mounts of the affected file systems.
+A pod that mounted one before the rescue has a dead mount too, even if its node has mounted it again for another pod.
+
+The *inventory* is the MDS's list of the volumes and file system mounts that each node holds.
 """
 
 from typing import NamedTuple
@@ -99,12 +103,14 @@ class DeadMountRecovery:
         inventory = await node_inventory.fetch_inventory(self._cluster, node_inventory.ONLY_UNOPENED)
         node = inventory.nodes.get(name, mds.HoldingNode())
         unopened = {each.id: each for each in node.volumes if not each.opened}
+        # Each mounted file system has the Unix time of its last rescue, or 0. A pod's mount from before then is dead.
         mounted = {each.filesystem: each.rescued_ms / 1000 for each in node.mounts}
         # After a metadata restore, a recovered mount has no node until its next heartbeat, and no file system name
         # until that file system is adopted.
         unclaimed = {each.filesystem for each in inventory.unclaimed_mounts}
         missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted.keys()
-        # A missing mount that may be one of these is not treated as dead yet. One without a name could be any of them.
+        # A missing mount may be one of the unclaimed ones, and then counts as mounted for now. An unclaimed mount
+        # without a file system name could be any of the missing ones.
         doubtful = missing if "" in unclaimed else missing & unclaimed
         refused = False
         for pod in pod_policy.with_dead_mounts(node_pods, unopened, mounted | dict.fromkeys(doubtful, 0.0)):
@@ -123,8 +129,8 @@ class DeadMountRecovery:
             if attachment is None:
                 continue
             epoch = attachment.status.attachment_metadata.get(EPOCH, "")
-            # Staging with an outdated epoch cannot succeed. Kubernetes recreates the VolumeAttachment with the current
-            # one.
+            # The node cannot stage a volume with an outdated epoch. Once the VolumeAttachment is deleted, Kubernetes
+            # recreates it with the current epoch.
             if epoch.isdigit() and int(epoch) < volume.epoch:
                 await objects.delete_attachment(attachment)
         # The pod of an unopened volume may not count as mounted yet, so such a node stays under examination.

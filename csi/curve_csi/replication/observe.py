@@ -1,5 +1,6 @@
 """Read the PVCs, replicated volumes and StorageClasses of one site of a replication.
 
+The replication controller plans each round from the result. A *copy* is this site's volume for a replicated block PVC.
 `site` is the snapshotclone service's record of the replication, in which the *key* of a volume is the name of its PVC.
 `before` is the status that the previous round of the controller wrote.
 
@@ -50,7 +51,8 @@ class Observer:
             is_relevant = name in copies or name in shared or claims.is_selected(spec, claim)
             if is_relevant and (bound := claims.bound_volume(claim)):
                 volume = await self._kube.get(PersistentVolume, bound)
-                # The entry also tells that the PVC is bound, so a missing or non-CSI volume gets an empty one.
+                # Having an entry here means that the PVC is bound. So a PVC whose PersistentVolume is missing, or is
+                # not a CSI volume, gets an empty entry.
                 csi_volumes[name] = (volume.spec.csi if volume else None) or CsiSource()
         classes = await self._list_by_name(StorageClass)
         pools = (await self._backend.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)).pools
@@ -90,12 +92,13 @@ class Observer:
         return copies
 
     async def _with_former_claim(self, copy: VolumeCopy) -> VolumeCopy:
-        """Add whether a volume without a bound PVC has had one, and the PersistentVolume that this has left, if any."""
+        """For a copy without a bound PVC, add whether it once had a PVC, and its PersistentVolume if one remains."""
         labels = (await self._backend.get(copy.csi_id)).labels
         persistent_volume = await resources.find_persistent_volume(self._kube, copy.csi_id, labels)
         # A volume gets this label when it is given to a PVC.
         return replace(copy, persistent_volume=persistent_volume, had_claim=PERSISTENT_VOLUME_LABEL in labels)
 
     async def _list_by_name[K: KubeObject](self, kind: type[K], namespace: str = "") -> dict[str, K]:
-        # The list is strict, because a PVC that seems to be unbound can leave the replication.
+        # `strict` raises an error for an object that cannot be decoded completely. Otherwise such a PVC would have
+        # empty fields and look unbound, and could be taken out of the replication.
         return {each.name: each async for each in self._kube.list(kind, namespace, strict=True)}

@@ -48,11 +48,13 @@ class DirectorySnapshots:
         # Look for the snapshot first, because its volume may have been deleted since the first call.
         if key not in self._jobs and await self._find(wanted) is None:
             volume, _ = await self._backend.get_source(source)
-            # This parameter shows that Kubernetes sent the request. It never reuses a name, so its requests skip a
-            # check that would make them depend on all other file systems.
+            # Only Kubernetes' snapshotter sidecar sends this parameter. Kubernetes never reuses a snapshot's name, so
+            # its requests skip the check, which would make them depend on all other file systems.
             if parameters.CONTENT_NAME not in request.parameters:
                 await self._refuse_used_name(wanted, source)
             self._jobs.start(key, partial(self._capture, volume, wanted.name))
+        # Taking a snapshot can outlast this call, so it runs as a background job. The wait raises Aborted if the job is
+        # still running after a while, and the caller's retry then waits for the same job.
         if key in self._jobs:
             await self._jobs.wait(key)
         snapshot = await self.describe(key)
