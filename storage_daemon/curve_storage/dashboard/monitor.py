@@ -133,7 +133,9 @@ class Monitor:
             before = self.state if self.state.time else None
             rates = await asyncio.to_thread(measure, before, state) if before else Rates()
             findings = await asyncio.to_thread(derive_findings, state, before)
+            # `fold` groups the findings by root cause. Volumes that are not PVCs are then removed from each cause.
             causes = name_only_claims(await asyncio.to_thread(fold, findings), state.names_without_claim())
+            # Passing the previous first cause keeps it ahead of others that merely affect more PVCs at the moment.
             causes = prioritize(causes, next(iter(self.causes), None))
             await self._record_claims(state, rates)
             self._record(state, rates, causes)
@@ -156,6 +158,7 @@ class Monitor:
         await self._updated.wait()
 
     def _record(self, state: ClusterState, rates: Rates, causes: list[Finding]) -> None:
+        """Update the activity log, `outage`, `shown`, and the charts of the pools and of the total load."""
         self.activity.extend(compare_states(self.shown, state))
         self.activity.extend(compare_findings(self.causes, causes, state.time))
         self.outage = "" if state.status else "no MDS answers"

@@ -27,7 +27,11 @@ _MAX_EVIDENCE: Final = 3
 
 
 def name_only_claims(causes: Iterable[Finding], other_volumes: Collection[str]) -> list[Finding]:
-    """Remove the volumes that are no PVCs from what the cluster's problems affect. `fold` still needs them."""
+    """Remove `other_volumes`, which are not PVCs, from the `claims` of each finding about the cluster.
+
+    A finding's `claims` at first also list such volumes, for example object stores. Call this after `fold`, which
+    compares the complete lists.
+    """
     return [
         each if each.scope == CLAIM else replace(each, claims=[n for n in each.claims if n not in other_volumes])
         for each in causes

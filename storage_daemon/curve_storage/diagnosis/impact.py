@@ -45,6 +45,7 @@ def assess_impact(state: ClusterState, target: str) -> Impact:
         return is_affected(each) and len(survivors) <= len(each.disks) // 2
 
     stopped = state.volumes_on(loses_quorum)
+    # Volumes that are not PVCs, such as object stores, are reported only if they stop, and in a list of their own.
     others = state.names_without_claim()
     used = _estimate_use(state)
     is_known = lost.keys() <= used.keys()
@@ -68,6 +69,8 @@ def _estimate_use(state: ClusterState) -> dict[int, int]:
     per_copyset = {disk.id: disk.used // max(disk.copysets, 1) for disk in state.disks if disk.used is not None}
     for disk in state.disks:
         if disk.used is None:
+            # For each replica set of this disk, every member with a known usage gives one estimate of the set's bytes.
+            # Add up the largest estimate of each set, provided that every set has one.
             sets = [each for each in state.replica_sets if disk.id in each.disks]
             sizes = [[per_copyset[peer] * each.copysets for peer in each.disks if peer in per_copyset] for each in sets]
             if all(sizes):

@@ -2,6 +2,10 @@
 
 State that belongs to one feature, such as the progress of its work, is kept by that feature's service instead.
 `leader_term` passes each service the others that it uses.
+
+`tables` has the records from etcd, `monitor` what the heartbeats have reported, and `operations` the replica moves and
+leader transfers in progress. A disk is served by one or more *processes*, each with a chunkserver ID and record of its
+own. A *local pool* keeps one replica of each volume, on the node of the volume's pod.
 """
 
 import asyncio

@@ -299,6 +299,8 @@ class MdsDaemon:
         # the term continues, and that time must not count against clients and chunkservers.
         self._election.on_resumed = term.resume
         try:
+            # The operator sets this key if etcd was restarted from a minority of its members, and so may have lost its
+            # latest changes. The term then begins a restore of the metadata, so the key can be deleted.
             is_rolled_back = await self._etcd.get(ROLLED_BACK_KEY) is not None
             await term.start(is_rolled_back=is_rolled_back)
             if is_rolled_back:

@@ -7,6 +7,9 @@ The checks of the cluster as a whole are here. Those of disks, copysets and loca
 
 A *local pool* holds the local volumes, which have one replica. A *survey* is the result of examining all copysets.
 
+In a *rescue*, a copyset that has lost its quorum continues from one replica. Its data is reported as `data_rescued`
+until an administrator *accepts* that writes may be lost.
+
 A `critical` reason makes the cluster unavailable, and any other makes it degraded. A RETIRED chunkserver has been taken
 out of service.
 """
@@ -119,7 +122,7 @@ class ClusterHealth:
         if only_reason := self._check_metadata():
             return [only_reason]
         if collecting := _check_reports(context, in_use, now):
-            # Without `data_rescued`, the operator would take a rescue for accepted, and let snapshots expire.
+            # The operator keeps scheduled snapshots from expiring while `data_rescued` is reported, so include it.
             return [collecting, *(with_store_users(context.tables, each) for each in _check_rescued_data(context))]
 
         survey = survey or self._surveyor.take_at_once()
@@ -144,6 +147,8 @@ class ClusterHealth:
             *_check_keys(context),
         ]
         reasons += _check_restore(context)
+        # `merge_by_disk` keeps one of the equal reasons of a disk's processes. `with_store_users` adds to a reason the
+        # file systems that store their objects in its volumes. `with_rescue_advice` adds a remedy for erased disks.
         reasons = [with_store_users(context.tables, each) for each in merge_by_disk(context, reasons)]
         return sorted(with_rescue_advice(reasons), key=lambda reason: not reason.critical)
 

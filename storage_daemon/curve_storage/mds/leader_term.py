@@ -5,7 +5,10 @@ except what is in etcd. The background tasks begin only once the chunkservers ha
 newer metadata than etcd holds. If one has, the metadata is *refused* (`state.refusal`): requests fail, and the ordinary
 tasks end. See `topology.metadata_version`.
 
-For that comparison, the metadata has a version number, the *stamp*, which a background task raises as it changes.
+For that comparison, the metadata has a version number, the *stamp*, which a background task raises as it changes. Each
+chunkserver stores the newest stamp that it has seen on its disk, as its *mark*.
+
+A *rescue* makes the copysets that have lost their quorum for good continue from a surviving replica.
 
 A *restore* of the metadata has two stages, during which `tables.restore` exists. A backup is first *loaded* into etcd,
 and `RestoreProcedure` then brings it up to date from the chunkservers. Each new term starts that procedure again.
@@ -233,8 +236,8 @@ class LeaderTerm:
         """Load the records, start the background tasks, and return the number of records that were read.
 
         Without `background`, no task is started, and the caller runs the background work itself. `is_rolled_back` says
-        that etcd may have lost its latest changes, and begins a restore in place. The marks on the disks do not reveal
-        the loss of the last few seconds.
+        that etcd may have lost its latest changes, which the chunkservers' marks do not reveal if they were made in the
+        last few seconds. It starts a restore that loads no backup, and only brings the present records up to date.
 
         Raises:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.

@@ -47,12 +47,14 @@ class PoolSpace:
         """
         context = self._context
         tables = context.tables
-        # The copysets count too, because those of a metadata pool have no chunks.
+        # A disk's *share* of the pool's data is estimated from its number of chunks. Its copysets count too, because
+        # those of a metadata pool have no chunks.
         members = context.members_of_pool(pool)
         shares = {each: tables.chunks_on[each] + len(tables.copysets_of.get(each, ())) for each in members}
         known = list(filter(context.is_usage_known, members))
         if not (known_share := sum(shares[each] for each in known)):
             return None
+        # `process_usage` returns (capacity, used). Scale the reported usage up from the known shares to all shares.
         used = sum(context.process_usage(each)[1] for each in known)
         return used * sum(shares.values()) // known_share // pool.replicas
 
@@ -70,8 +72,8 @@ class PoolSpace:
             is_offline = record.lost or self._context.monitor.online(member, now) is OnlineState.OFFLINE
             disks = lost if is_offline and not with_offline else present
             disks.append(capacity.Disk(record.zone, record.machine, self._context.process_usage(member)[0]))
-        # Lost disks count only if the pool cannot be placed without them while a majority still serves. Otherwise three
-        # nodes with one down would have no capacity at all.
+        # The disks in `lost` count only if the other disks alone cannot hold all replicas of a copyset, but can still
+        # serve a majority. Without this exception, three nodes with one down would have no capacity at all.
         counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)
         return capacity.usable_bytes(counted, pool.replicas, pool.zones)
 

@@ -69,6 +69,7 @@ class DirectWriter:
         try:
             is_stored = not self._pause.is_active and await self._upload(name, memoryview(data))
         except CurveError as error:
+            # The object server's client names the store in its errors. This one is a timeout of that server.
             if error.where == self._store.where and isinstance(error.__cause__, DeadlineExceeded):
                 self._pause.record_failure()
                 raise
@@ -84,9 +85,12 @@ class DirectWriter:
     async def _upload(self, name: str, data: memoryview) -> bool:
         parts = await self._store.begin_upload(name, len(data))
         connections = await self._connections.connect([part.address for part in parts])
+        # There are no parts, and so no connections, if the object server wants the object in a PUT.
         if not connections:
             return False
         sends = []
+        # One CRC32C runs over the whole object. Each part carries its value before and after that part's data, which
+        # the leader verifies and signs in the receipt.
         checksum = 0
         rest = data
         for part, connection in zip(parts, connections, strict=True):
@@ -94,6 +98,7 @@ class DirectWriter:
             before, checksum = checksum, crc32c(payload, checksum)
             sends.append(self._send_part(connection, CHECKSUMS.pack(before, checksum) + part.ticket, payload))
         receipts = await gather_all(sends)
+        # The parts need not cover the end of the object. That `rest` goes to the object server with the commit.
         await self._store.commit_upload(name, receipts, bytes(rest), crc32c(rest, checksum))
         return True
 

@@ -1,4 +1,9 @@
-"""The request types of the object server. A client request has an `ObjectRequest` in MessagePack as its metadata."""
+"""The request types of the object server. A client request has an `ObjectRequest` in MessagePack as its metadata.
+
+A message consists of its type, *metadata* and a *payload*. Several object servers can share one volume. The *active*
+server, or *holder*, has it attached, and the others are *standbys*. A *ticket* is a signed permission with which a
+client reads or writes a part of an object directly at a chunkserver, bypassing the object server.
+"""
 
 from typing import Annotated, Final
 
@@ -57,6 +62,7 @@ MAX_DELETE_NAMES: Final = 1000
 MAX_TICKET_NAMES: Final = 16
 """The maximum number of names in one TICKETS request."""
 
+# Register the types with the wire protocol, each with the maximum size of its payload, which is 0 by default.
 for _kind in (PUT, GET, DELETE, LIST, PROBE, SPACE, TICKETS):
     frame.declare(_kind, payload=MAX_OBJECT_SIZE)
 for _kind in (BEGIN_UPLOAD, COMMIT_UPLOAD):

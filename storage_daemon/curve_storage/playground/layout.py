@@ -1,4 +1,9 @@
-"""The processes of a playground, with their ports, directories, configuration files and command lines."""
+"""The processes of a playground, with their ports, directories, configuration files and command lines.
+
+A *playground* is a whole cluster that runs as processes on one machine. Its processes pretend to be on several nodes.
+`PlaygroundState` holds its saved settings and ports. `state.place(name)` gives a process's IP address and network
+namespace, which by default are 127.0.0.1 and the caller's.
+"""
 
 import os
 import random
@@ -294,7 +299,10 @@ class PlaygroundLayout:
         return NODE if n == SERVER_ON_NODE else f"server{n}"
 
     def _sockets(self, name: str) -> dict[str, Any]:
-        """Return the part of a process's configuration that gives it the node sockets, if it is on NODE."""
+        """Return the part of a process's configuration that gives it the node sockets, if it is on NODE.
+
+        *Node sockets* are Unix sockets that replace TCP between a client and the servers on its own node.
+        """
         # A socket would bypass the network between two namespaces.
         shares_network = self.state.place(name).namespace == self.state.place("volumehost").namespace
         has_sockets = self.sockets.is_dir() and self.node_of(name) == NODE and shares_network

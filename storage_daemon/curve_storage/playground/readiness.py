@@ -64,10 +64,11 @@ class StartupWaiter:
             online = _online(reply, mds_pb2.POOL_KIND_BLOCK)
             if online < count:
                 return f"{online} of {count} chunkservers are online"
-            # A pool that is created earlier has to move replicas to the processes that register late.
+            # A chunkserver can run several processes for its disk, and each registers by itself. Wait for all of them,
+            # or the new pool would have to move replicas to those that register late.
             state = self._layout.state
-            further = sum(len(each.process_ids[1:]) for each in reply.chunkservers)
-            missing = state.chunkservers * (state.processes_per_disk - 1) - further
+            extra_processes = sum(len(each.process_ids[1:]) for each in reply.chunkservers)
+            missing = state.chunkservers * (state.processes_per_disk - 1) - extra_processes
             return f"{missing} of their processes have not registered" if missing > 0 else None
 
         await self._wait_until("the chunkservers to register", registered)
@@ -156,7 +157,8 @@ class StartupWaiter:
             if reason is None:
                 return
             dead = [p for p in self._layout.programs().values() if not is_alive(self._layout.state.identity(p.name))]
-            # This process was still exiting from an earlier kill when `up` found it alive.
+            # If this command has not started the dead process, `up` found it alive while it was still exiting from an
+            # earlier kill. Start it now.
             if dead and dead[0].name not in self._started:
                 self._started |= set(self._start_missing(self._layout))
                 continue

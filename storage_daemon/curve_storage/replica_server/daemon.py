@@ -7,6 +7,11 @@ The *Raft host* runs all Raft groups of the disk, and owns their common write-ah
 the disk remembers the newest version of the MDS's metadata, the MDS's time and the election timeout (see
 `disk.metadata_version`). It also has a timestamp, `kept_ms`, that only advances. The MDS remembers it from heartbeats,
 and rejects a registration with a much lower one, because the disk has then been restored from an old copy.
+
+A member is *lost* if an administrator has declared its disk permanently lost. It must never serve again, so the other
+servers drop its Raft messages, and tell it to stop if it returns. Several *processes* can serve one disk. Each
+registers with an ID of its own, and the ID of the first is also that of the disk. Names such as `chunkserver_id` apply
+to metaservers too.
 """
 
 import asyncio
@@ -184,6 +189,7 @@ class ReplicaDaemon:
         `capacity` returns the disk's capacity in bytes. Raises CurveError if the MDS rejects a new disk.
         """
         self._capacity = capacity
+        # A further process registers as part of the first one's disk, so it needs that one's ID.
         if self._process.number > 1:
             self.status = "waiting for the MDS to register this disk"
             self._first_process = await wait_for_first_process(self._process)
@@ -387,7 +393,7 @@ class ReplicaDaemon:
 
     def _on_declared_lost(self, request: Request) -> None:
         request.reply()
-        # The address may have passed to another server.
+        # The notice names the lost member. Its address may have passed to this server, which must then ignore it.
         if request.meta == msgspec.msgpack.encode(self.identity.chunkserver_id):
             self._add_lost([self.identity.chunkserver_id])
 

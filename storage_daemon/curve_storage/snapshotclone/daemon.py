@@ -4,7 +4,8 @@ The instance that leads is the *active* one, and a *term* is one period of its l
 created at the start of a term and discarded at its end. The servers, the `TransferWorker` and the check of the *store*,
 which is the backup target, run on every instance. `Repository` is the part of the store that holds the backups of
 volumes and files. Its `sealer` holds the keys that encrypt them. An *instant* restore lets a volume be used before all
-its data has arrived.
+its data has arrived. A *hold* is a running restore's copy of the backup's index, which keeps the data in the store even
+if another cluster deletes the backup.
 """
 
 import asyncio
@@ -157,8 +158,10 @@ class SnapshotCloneDaemon:
 
     async def _lead_once(self) -> None:
         """Wait until this instance is elected, and run the tasks and the maintenance until it loses the election."""
+        # `idle` tells `repeat` that this wait may last for ever, and is not a hang.
         with idle():
             await self._election.campaign()
+        # The fenced store makes every write to etcd fail once this instance has lost the election.
         table = TaskTable(self._etcd, FencedStore(self._etcd, self._election))
         context = TermContext(self._config, self._cluster, table, self._repository, self._election.term)
         schedule = MetadataSchedule(context, self._metadata_store) if self._metadata_store else None
@@ -169,6 +172,7 @@ class SnapshotCloneDaemon:
             if self._repository is not None:
                 # The previous leader may have created or deleted backups since this process last listed them.
                 self._repository.expire_listing()
+            # Load the tasks of earlier terms from etcd and continue them. Setting `_manager` then admits requests.
             await manager.runner.resume()
             replications = ReplicationManager(context, self._replication_store)
             self._manager = manager
@@ -177,6 +181,7 @@ class SnapshotCloneDaemon:
             background.spawn(context.peers.follow(self._election))
             exported += [manager.runner, ReplicationMetrics(replications.summarize)]
             background.spawn(self._expire_tasks(manager))
+            # The supervisor fails stalled tasks, and the collector deletes the data that no backup uses.
             background.spawn(Supervisor(context, manager.runner).run())
             if self._repository is not None:
                 exported.append(backup_metrics := BackupMetrics(manager.catalog, context))

@@ -1,7 +1,10 @@
 """Report which certificates and token keys a process uses, without revealing any secret.
 
-When the operator replaces a cluster's credentials, it takes the next step only after every pod has reported the last.
-It follows a change of the TLS mode in the same way.
+The operator replaces a cluster's credentials in steps, and polls PATH on each pod to learn whether the previous step
+has taken effect there. It follows a change of the TLS mode in the same way.
+
+This module does not know what the process has loaded. It reads the files, and assumes that their content is in effect
+once it has been unchanged for SETTLE_SECONDS. The first report after a change therefore leaves the file out.
 """
 
 import hashlib

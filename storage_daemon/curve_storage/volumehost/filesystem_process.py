@@ -11,6 +11,11 @@ requests with ESTALE so that applications do not hang.
 
 The process starts in two steps. `_open` gets access from the MDS, which does not disturb a predecessor that is still
 serving. `_serve` then fences all predecessors at the metaservers, and resumes from the state that they left on disk.
+
+The base class, `Worker`, calls these methods and the other hooks. When the process is told to stop, the requests in
+flight get a moment to complete. `_on_drained` runs after that, `_on_stopped` once the process no longer replies to the
+kernel, and `_close` just before it exits. `_handle` executes the volume host's control requests. Setting `_finished`
+ends the process.
 """
 
 import argparse
@@ -78,6 +83,7 @@ class FilesystemProcess(Worker):
                 if isinstance(error, NotFound | FailedPrecondition):
                     self._lost = error
                 else:
+                    # In a successor, this only pauses before the next attempt.
                     await self._pause_or_raise(error)
 
     async def _serve(self) -> None:
@@ -87,7 +93,7 @@ class FilesystemProcess(Worker):
         self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)
         if self._mount is not None:
             arguments = self._arguments
-            # The base class encrypts with this the unanswered requests that it saves for a successor.
+            # The base class saves unanswered requests on disk for a successor, and encrypts them with this cipher.
             self._cipher = self._mount.cipher
             limits = CacheLimits(arguments.cache_size, arguments.cache_free)
             try:

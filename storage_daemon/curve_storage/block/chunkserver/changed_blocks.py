@@ -12,7 +12,11 @@ an unchanged chunk costs no I/O.
 
 A backup can also skip a chunk without a base, by the chunk's *version*: the volume's snapshot sequence number when the
 chunk last changed. If the disks are reverted to an earlier state, a version can recur with other contents. It therefore
-comes with a random *stamp*, which was chosen when the next snapshot was taken.
+comes with a random *stamp*, which was chosen when the next snapshot was taken. A *tag* does the same for a *piece*,
+which is 256 KiB of a chunk: equal tags mean equal contents.
+
+`locate` returns the files that hold the given blocks in a snapshot. In `prefetch_bases`, "base" does not mean the older
+snapshot, but the chunk's ordinary file below its layers.
 """
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
@@ -60,6 +64,7 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
         await prefetch_bases(copyset, locate(copyset, chunk, volume, snapshot, blocks))
         context.check_chunk(copyset, chunk, volume)
         if base is not None:
+            # A block without data has changed only if the base had data there, so those files are needed too.
             may_be_discarded = blocks & ~_blocks_with_data(copyset, chunk, volume, snapshot, blocks)
             await prefetch_bases(copyset, locate(copyset, base_chunk, volume, base, may_be_discarded))
             context.check_chunk(copyset, base_chunk, volume)
@@ -75,7 +80,7 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
 
 
 def _estimate(copyset: Copyset, chunk: int, volume: int, snapshot: int) -> ChunkChanges:
-    """Describe a chunk in a snapshot from the layer table alone."""
+    """Describe a chunk in a snapshot without opening a file, by assuming that its ordinary file is full of data."""
     _check_snapshots(copyset, volume, None, snapshot)
     layers = copyset.layers
     blocks = to_bitmap(layers.blocks_in_files(chunk, volume, snapshot))

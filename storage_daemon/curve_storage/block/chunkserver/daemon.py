@@ -124,9 +124,11 @@ class ChunkServer:
         daemon = self.daemon
         host = daemon.create_host(self.disk.failed)
         host.disk_watchdog.longest_read_seconds = self._context.threads.longest_read_seconds
+        # If this disk takes too long to open a chunk file, another replica should lead the copyset.
         self._context.on_slow_open = partial(pass_leadership_on, host)
         self._context.request_checkpoint = host.request_checkpoint
         self.statistics = IoStatistics()
+        # The repairer fetches corrupt or absent blocks from other replicas.
         self.repairer = self._context.peers = Repairer(
             host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)
         )
@@ -136,6 +138,8 @@ class ChunkServer:
         )  # fmt: skip
         self.service.register(daemon.server)
         SnapshotService(host, self.service).register(daemon.server)
+        # These two register themselves. They serve file system mounts that read or write a range of a volume directly,
+        # with a signed permit (a ticket) from its object server.
         TicketService(host, self.service, self.statistics, daemon.server)
         WriteTicketService(self.service, daemon.server)
         # This tells an MDS whose metadata is being restored what each copyset contains.
@@ -155,6 +159,8 @@ class ChunkServer:
         )
         heartbeat = daemon.start_heartbeats(self.copysets, store)
         heartbeat.replica_size = store.replica_size
+        # When the MDS orders a replica to continue alone after a loss of quorum (a rescue), these commands fence the
+        # earlier clients of its volumes.
         heartbeat.orders.rescue_commands = lambda order: [
             (commands.fence(volume, epoch), b"") for volume, epoch in sorted(order.volume_epochs.items())
         ]

@@ -2,7 +2,8 @@
 
 Most are checked and then proposed to Raft unchanged:
 
-- CUT takes and deletes the snapshots of a volume, and RELEASE lets its writes continue after a group snapshot.
+- CUT takes and deletes the snapshots of a volume, by listing all that should exist. For a snapshot of several volumes
+  at once, a cut also *holds* the volume's writes: they go unanswered until RELEASE arrives or `hold_ms` has passed.
 - CLONE creates chunks that read from a snapshot, and FLATTEN gives them their own copy of the data.
 - RETIRE frees the current data of chunks after a rollback or a purge.
 - FACTS and KEY_RECORDS store a volume's description and its wrapped key, for a restore of the metadata.
@@ -111,6 +112,7 @@ class SnapshotService:
         # an earlier state. The leader chooses it, so that all replicas store the same one.
         await self._propose(copyset, msgspec.structs.replace(meta, stamp=secrets.token_bytes(16)))
         snapshots = copyset.layers.volumes.get(meta.volume)
+        # `older_chunks` is None until a survey has listed the chunks from before the volume's first snapshot.
         needs_survey = snapshots is not None and snapshots.older_chunks is None
         if needs_survey:
             await self._propose(copyset, survey(copyset, meta.volume))

@@ -2,6 +2,9 @@
 
 Each block starts as *unrestored*, until an application writes or discards it or a *fill* supplies the backup's data.
 The chunkservers apply a fill only to unrestored blocks, so it never overwrites newer data.
+
+A volume consists of *segments*, each of which consists of *chunks*. To *open* a segment is to ask the MDS which copyset
+(Raft *group*) stores each of its chunks. The MDS allocates the segment if necessary, and returns an access token.
 """
 
 from collections import OrderedDict
@@ -113,7 +116,9 @@ class RestoreWriter:
         try:
             reply = await send()
         except PermissionDenied:
-            # The survivor of a rescue may have missed the allocation. The MDS opens no segment until it has sent that.
+            # After a rescue, the copyset continues from one replica, which may have missed that the chunk was allocated
+            # to this volume. The MDS sends the allocation again, and opens no segment of the volume before that. So
+            # once a segment has been opened, the request can be repeated.
             await self.renew_or_reopen(self.generation)
             reply = await send()
         return reply.payload

@@ -4,8 +4,15 @@ A snapshot is identified by its volume and its *snapshot number* (`sn`), which r
 The older snapshot of a comparison is the *base*. The MDS says which chunks make up each segment of a snapshot, and
 issues the access token. The data and the bitmaps of changed blocks come from the leaders of the chunks' copysets.
 
-A rollback gives a segment other chunks, which a chunkserver traces back to the earlier ones. If it cannot, as after
-flattening, the result includes blocks that have not changed. It never omits one that has.
+A volume is allocated in *segments* of 1 GiB, which consist of *chunks* of 16 MiB with *blocks* of 4 KiB. A chunk is
+addressed as (group, chunk ID), where `group` is the Raft group of its copyset.
+
+A rollback replaces a segment's chunks with clones of those in a snapshot. A chunkserver compares snapshots across a
+rollback by following each clone to its source. *Flattening* copies the shared data into the clone and ends that link.
+The result then includes blocks that have not changed, but it never omits one that has.
+
+A *rescue* lets a copyset continue from a minority of its replicas, which may lack acknowledged writes. It can therefore
+change the contents of an existing snapshot, and gives the volume a new `rescued_epoch`.
 """
 
 import re
@@ -61,7 +68,8 @@ class ChunkChange:
         stamp: Random bytes that distinguish equal versions from before and after the cluster's disks were reverted to
             an earlier state. It is empty if it is unknown.
         discarded: Those of the included blocks that have no data, and are included because the base has some.
-        tags: Identifies the contents of each piece, as in `ChunkChanges`. Only `describe_chunks` sets it.
+        tags: One tag for each 256 KiB piece of the chunk, concatenated. A piece has the same contents in all snapshots
+            in which it has the same tag. Only `describe_chunks` sets this.
     """
 
     index: int
@@ -95,7 +103,10 @@ def _ref(volume: int, sn: int) -> pb.SnapshotRef:
 
 
 class SnapshotReader:
-    """An open snapshot. Create one with `open`. It is its own `AccessSession`.
+    """An open snapshot. Create one with `open`.
+
+    It also serves as the `AccessSession` of its `CopysetClient`, which sends `token` with each request and calls
+    `renew_or_reopen` for a new one.
 
     Methods raise SnapshotGone if the snapshot is deleted, and DeadlineExceeded if the cluster stays unavailable.
 
@@ -216,7 +227,10 @@ class SnapshotReader:
         return data if self._cipher is None else self._cipher.decrypt(start, data)
 
     async def _read_restored(self, meta: ChunkMeta) -> bytes:
-        """Read a range of a chunk. Blocks that are still in a backup are restored first."""
+        """Read a range of a chunk.
+
+        A volume can be used while it is being filled from a backup. If the range has not arrived yet, wait for it.
+        """
         with suppress(NotRestored):
             return await self._call(MessageType.CHUNK_READ, meta.group, meta.pack(), meta.length)
         error_if_still_missing = await self._restore.wait(meta.chunk, meta.offset, meta.length)
@@ -392,8 +406,8 @@ class SnapshotReader:
         changes = []
         for index, (_, chunk) in enumerate(self._chunks_of(segment), segment * CHUNKS_PER_SEGMENT):
             if each := found.get(chunk):
-                # A chunk's version is the snapshot number at its last change, and can be 0. Raising it to `born` keeps
-                # it from having the version of the chunk at its index before the segment was allocated or replaced.
+                # A chunk's version is the snapshot number at its last change, and can be 0. Use at least `born`, so
+                # that the version differs from the one at this index before the segment was allocated or replaced.
                 version = max(self._segments[segment].born, each.version)
                 # A chunkserver does not know where the volume ends, and may report the whole chunk as changed.
                 changed = int.from_bytes(each.changed, "little") & self._blocks_in_volume(index)

@@ -98,6 +98,8 @@ def rebuild_store(
                 raise FailedPrecondition(
                     "the store's index is consistent", where=volume, todo="To rebuild it anyway, add --force"
                 )
+            # With a location, every file system in `marks` is known to use this store, so it gets a marker even if none
+            # of its objects is found (`mark_empty`).
             return await repair.rebuild(
                 blocks, volume, epoch=blocks.epoch, marks=marks, mark_empty=bool(location), progress=progress
             )

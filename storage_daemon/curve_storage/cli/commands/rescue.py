@@ -1,4 +1,12 @@
-"""The `curve rescue` command, which declares disks lost so that the cluster continues without them."""
+"""The `curve rescue` command, which declares disks lost so that the cluster continues without them.
+
+A copyset that has lost its quorum continues from a *survivor*, its most current remaining replica. The command has
+three separate uses:
+
+    DISK...                Shows the effects, asks for confirmation, and declares the disks lost.
+    --accept               Stops the cluster's reports about the rescued data, after the user has checked that data.
+    --accept-loss VOLUME   Replaces the volume's data that has no replica left with zeros.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

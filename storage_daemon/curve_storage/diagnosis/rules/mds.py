@@ -4,6 +4,8 @@ A *health reason* is a problem that the MDS has found itself, and a *notice* is 
 the cluster's health. A *claim* is a PVC, or a volume that has none. The *places* of a finding are paths such as
 node/NAME/COMPONENT or pool/NAME. `diagnosis.causes` treats one finding as the effect of another only if their places
 overlap or, if one has none, if it is about the same claims.
+
+The *observer* is the program that has collected the `ClusterState`, such as `kubectl curve doctor`.
 """
 
 from collections.abc import Iterator
@@ -107,8 +109,8 @@ def _report_dns_outage(state: ClusterState) -> Finding:
     places = [f"node/{name}/dns" for name in sorted(ready & find_silent_nodes(state))]
     claims = [volume.name for volume in state.volumes]
     finding = make_finding("dns_unavailable", "cluster", state.dns_error, claims, places=places or ["cluster"])
-    # Kubernetes notices that within a minute. If the MDS still answers, a lookup that happened to go to the failed node
-    # must not make the node's failure look critical.
+    # Kubernetes notices the failed node within a minute. If the MDS still answers, a lookup that happened to go to that
+    # node must not make the node's failure look critical.
     if places and state.status:
         finding.severity = WARNING
     return finding
@@ -129,10 +131,14 @@ def _report_outage(state: ClusterState) -> Finding:
 def _is_outage_confirmed(state: ClusterState) -> bool:
     """Return whether the MDS is known to be down, as opposed to being out of the observer's reach."""
     objects = state.kubernetes
-    # The observer reaches no daemon at all, although nothing is known to be wrong with the way to them.
+    # A scrape is a request for one daemon's metrics. If all have failed, and an unreachable kubelet explains none of
+    # the failures, the fault may be in the observer's own connection.
     is_cut_off = bool(state.scrapes) and all(each.error and not each.kubelet_unreachable for each in state.scrapes)
+    # A request that was sent over a working connection and failed confirms the outage. Outside Kubernetes, that
+    # request is taken as the only evidence.
     if objects is None or (state.is_mds_asked and not is_cut_off):
         return True
+    # The request proves nothing, so use the metrics and the pods. This metric is 1 at the leader and 0 at a standby.
     leaders = state.values("curve_mds_leader")
     if any(leaders) or "pods" in objects.unknown:
         return False

@@ -3,6 +3,10 @@
 `state` is the current state of the cluster, and `before` is that of a few seconds earlier, against which rates are
 computed. A *claim* is a PVC, or a volume that has none. The thresholds come from the catalog of findings, which the
 alert rules share.
+
+A *scrape* has the metrics of one daemon, its `target`. A *series* has the `values` of all its metrics with the same
+`labels`. `state.select` yields the scrape, the series and the value for each occurrence of a metric. `changes` yields
+the target, the labels and the per-second rates of the counters for each series that has the metric in both states.
 """
 
 import math

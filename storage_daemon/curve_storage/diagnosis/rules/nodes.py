@@ -1,7 +1,11 @@
 """Find the nodes on which nothing responds, and those on which the daemons cannot start.
 
-A *scrape* is an attempt to read a daemon's metrics. `state.replica_doubt` is set while the MDS cannot judge the health
-of replicas yet.
+A *scrape* is an attempt to read a daemon's metrics. A disk is *silent* if the MDS misses its heartbeats, whereas a node
+is silent if its scrapes fail. `state.replica_doubt` is set while the MDS cannot judge the health of replicas yet.
+
+`node.renews_lease` says whether the kubelet's last heartbeat is recent, and is None if that is unknown. A node is
+*suspect* if it is not ready or has stopped renewing. `pod.taint` is set if one of Curve's pods can run only on its
+`required_node`, and a taint or a cordon keeps it away.
 """
 
 from collections import Counter, defaultdict
@@ -58,14 +62,17 @@ def _find_down_nodes(
     hearing from the node or cannot reach it, or that several of its disks are silent. A single silent daemon may simply
     have crashed.
     """
-    # Nothing answers through an unreachable kubelet. Such an answer is from a pod of the same name on another node.
+    # First find the nodes on which a daemon responds. If a node's kubelet is unreachable, a successful scrape does not
+    # count, because the answer must have come from a pod of the same name on another node.
     alive = {scrape.target.node for scrape in state.scrapes if not scrape.error}.difference(unreached)
     # If no daemon at all could be scraped, the scrapes prove nothing, so believe Kubernetes.
     if not alive:
         alive.update(node.name for node in objects.nodes if not node.is_suspect)
-    # The MDS remembers a disk's error after its daemon has gone, and a new leader assumes that disks are online.
+    # A disk's heartbeats also show that its node is alive, with two exceptions. A new MDS leader merely assumes that
+    # disks are online, and the MDS remembers the state "error" after the daemon has gone.
     if not state.replica_doubt:
         alive.update(disk.node for disk in state.disks if disk.state not in ("unstable", "offline", "error"))
+    # Then collect the signs of failure, which count only for the other nodes.
     signs: dict[str, list[str]] = defaultdict(list)
     # `objects.pods` has only the pods that belong to Curve or use its claims, so unrelated nodes are ignored.
     used = {pod.node or pod.required_node for pod in objects.pods}
@@ -77,7 +84,7 @@ def _find_down_nodes(
         # If the kubelet still reports and no disk is missed, only the API server's way to it may be broken.
         if node.name in unreached and (not node.renews_lease or silent.get(node.name)):
             signs[node.name].append(f"the API server cannot reach the kubelet of {node.name}")
-    # The disks of a drained node are silent too.
+    # The disks of a drained node are silent too, so there they count only in addition to another sign.
     drained = {pod.required_node for pod in objects.pods if pod.taint}
     for name, disks in silent.items():
         if disks and (name in signs or (len(disks) > 1 and name not in drained)):

@@ -8,8 +8,11 @@
 The check changes nothing. If the metadata or the object store is unavailable, it fails with that error instead of
 reporting data as missing. Each store has a *marker* object that names its file system, so a wrong store is recognized.
 
-A slice has a *sequence number* (`seq`) within its file, or 0 if only snapshots still keep it. Its objects are numbered
-as *blocks*. The high bits of an inode number (`ino >> INO_BITS`) are the number of its partition.
+A *slice* is the record of one written range of a file, and names the objects with its data, which are numbered as
+*blocks*. It has a *sequence number* (`seq`) within its file, or 0 if only snapshots still keep it. A *partition* is the
+part of the metadata that one copyset holds, and its number is in the high bits of an inode number (`ino >> INO_BITS`).
+A *quota directory* is a directory directly below the root that has its own quota. If it is not in partition 0, which
+has the root, its entry in the root is a *referral*. A *drain* moves all objects of one store to another.
 """
 
 import asyncio
@@ -291,9 +294,10 @@ async def find_missing_referrals(metadata: RemoteMetadataClient, partition_ino: 
     Views of two partitions are from different instants, so this reads the live ones, and ignores the quota directories
     that come or go meanwhile.
     """
+    # Partition 0 has the root itself, so its directories need no referrals.
     if not partition_ino >> INO_BITS:
         return []
-    # A directory that exists both before and after the referrals are read must have had one all the time, unless
+    # A directory that exists both before and after the referrals are read must have had a referral throughout, unless
     # it was in the trash in between. Restoring it from there increments `restores`.
     before = {(each.ino, each.restores) for each in await quotas.list_partition(metadata, partition_ino)}
     referred = await referrals.list_names(metadata, partition_ino)

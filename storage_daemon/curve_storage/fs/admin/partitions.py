@@ -2,6 +2,9 @@
 
 An inode number has its partition's number above the low INO_BITS bits. A request goes to the partition of the inode
 number that it is sent with: ROOT_INO for partition 0, and a `partition_ino` for any partition.
+
+The root directory is in partition 0. Its entry for a quota directory in another partition is a *referral*. In a
+*rescue*, an administrator declares disks lost, which loses any partition that had all its replicas on them.
 """
 
 import asyncio
@@ -39,6 +42,7 @@ async def grow(cluster: Cluster, name: str, count: int, *, recreate: bool = Fals
     service = cluster.mds.filesystems
     async with admin_access(cluster, name) as (grant, metadata):
         reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
+        # Formatting recreates the active partitions that were lost, and leaves the others unchanged.
         for active in range(1, len(reserved.partitions)) if recreate else ():
             await _format(metadata, reserved, active << INO_BITS | ROOT_INO)
         for pending in reserved.pending_partitions:
@@ -68,8 +72,9 @@ async def _format(metadata: MetadataClient, filesystem: pb.Filesystem, partition
     root = await metadata.query(ROOT_INO, DescribePartition())
     now = int(metadata.clock.wall() * 1e9)
     settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
-    # `history` is 0 until disks are lost, which may have had a partition with this number that has left no trace.
-    # That one may have skipped numbers too, so the amount follows `history`, which each rescue chooses at random.
+    # After a rescue, a lost partition may have had this number, and the new one must not reuse its inode numbers. It
+    # therefore skips many. The lost partition may itself have skipped some, so the amount must differ each time. It is
+    # derived from `history`, which is 0 until the first rescue, and gets a new random value with each one.
     skipped = _MIN_SKIPPED_INOS + filesystem.history % _SKIPPED_INOS_RANGE if filesystem.history else 0
     await metadata.execute(partition_ino, FormatPartition(now, *settings, filesystem.encrypted, skipped))
 

@@ -80,7 +80,8 @@ class StoreAdmin:
     async def load(self) -> StoreTable:
         """Read the file system's current list of object stores from partition 0, which has the authoritative copy.
 
-        If a rescue has left the partition behind the MDS, it is brought up to date, or it would refuse every change.
+        After a rescue, partition 0 may have lost writes, and have an older version than the MDS's copy (`known`). It
+        would then refuse every change, so it is first brought up to that version.
         """
         known = self.stores.table
         stored = (await self.metadata.query(ROOT_INO, GetStores())).stores

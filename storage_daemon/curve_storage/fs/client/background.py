@@ -9,6 +9,10 @@ A *reservation* is quota that a partition has set aside for the mount's staged w
 routed by inode number, whose bits above INO_BITS are the partition's number. A `partition_ino` is an inode number that
 serves only to address its partition.
 
+A mount may stage writes to a file while it holds the file's *delegation*. When another client needs the file, it
+*recalls* the delegation: `Filesystem.on_recalled` then commits the writes and returns the delegation. The partition
+*revokes* the delegation of a mount that is out of contact or does not return it in time.
+
 All reports to a partition use the command `RenewSession`, in which a field that is left out reports nothing.
 """
 
@@ -97,7 +101,7 @@ class BackgroundTasks:
         now = filesystem.clock.monotonic()
         for file in list(filesystem.files.values()):
             inode = file.content.inode
-            # No recall will ask for these writes any more.
+            # The file has uncommitted writes, but its delegation was revoked. Commit them as if it had been recalled.
             if file.has_delayed_writes and inode is not None and not file.is_delegated and not file.flushing.locked():
                 filesystem.on_recalled(file.ino)
             if file.staging_files and now - file.staged_since >= FLUSH_DELAY and not file.flushing.locked():

@@ -1,7 +1,12 @@
 """Keep the places of a mount's blocking lock requests in the metaservers' queues, and learn when it is their turn.
 
-The mount lists all its *waiters* in a partition in one long poll, however many they are. Whenever that list changes, it
-sends a new poll, which ends the previous one. `fs.metaserver.lock_queues` is the server side.
+A *waiter* is a blocking request that has found its lock taken. `locks` calls `add` for it, and waits for its *turn*,
+when the metaserver sees no more conflict. The turn does not grant the lock. `locks` must request it again, and calls
+`wait_again` if that fails.
+
+A *partition* is a part of the file system's metadata, and is identified here by one inode number, `partition_ino`. The
+mount lists all its waiters in a partition in one long poll, whose reply names those whose turn it is. Whenever the list
+changes, the mount sends a new poll, which ends the previous one. `fs.metaserver.lock_queues` is the server side.
 """
 
 import asyncio
@@ -48,7 +53,7 @@ class Waiter:
 
 @dataclass
 class _PartitionState:
-    """The waiters in one partition, by ID. `has_changed` says that no poll has had the present list yet."""
+    """The waiters in one partition, by ID. `has_changed` says that the present list has not been sent yet."""
 
     waiters: dict[int, Waiter] = field(default_factory=dict)
     polls_in_flight: int = 0
@@ -104,6 +109,7 @@ class LockWaiters:
     async def _poll(self, partition_ino: int, state: _PartitionState) -> None:
         """Send the list of waiters, wake those whose turn it is, and start the next poll."""
         now = self._filesystem.clock.monotonic()
+        # The last two fields are the milliseconds waited so far, and whether the waiter already knows of its turn.
         listed = [
             LockWaiter(each.id, each.ino, each.lock, int((now - each.started) * 1000), each.turn.is_set())
             for each in state.waiters.values()

@@ -1,21 +1,23 @@
 """Move all objects of a draining store to its target, under the same names.
 
+The maintenance worker drains an object store of a file system so that the store can be removed. The *store table* lists
+the stores, each with its phase. A *session* is a mount or a maintenance process, and it *acknowledges* a version of the
+table by reporting that it uses no older one. Each store has a *marker* object, which identifies the file system that
+owns it.
+
 1. Wait until every session has acknowledged the drain. From then on, no object is added that could become part of a
-   file. The objects of unsent journals are already in the store.
-2. Copy objects until a comparison of both listings finds nothing to copy, and then redirect the store's ID.
-3. Wait until every session has acknowledged that too, and then delete the originals.
+   file. Changes that mounts have not sent to the metaserver yet already have their objects in the store.
+2. Copy objects until a comparison of both listings finds nothing to copy. Then change the phase from DRAINING to MOVED,
+   after which reads of the store's ID go to the target.
+3. Wait until every session has acknowledged MOVED. Then delete the originals, and change the phase to REMOVED.
 
 The metadata of files is neither read nor changed. The only state is the store table, and a change of it is refused if
 another has come first, so a crash, a second worker or a cancelled drain does no harm.
 
-A rescue of the target's volume can lose copies. It can also lose the data of a copy that is still listed, which step 2
-would not notice. After a rescue, `Drain.repair_copies` must therefore run before the next step. Step 3 runs it again,
-because the administrator can repair either store in between.
-
-The *store table* lists the object stores of a file system, each with its phase. Step 2 changes the phase from DRAINING
-to MOVED, after which reads of the store's ID go to the target. Step 3 changes it to REMOVED. A *session* is a mount or
-a maintenance process, and it *acknowledges* a version of the table by reporting that it uses no older one. Each store
-has a *marker* object, which identifies the file system that owns it.
+In a *rescue*, an administrator declares disks lost, and their copysets continue from the remaining replicas. If the
+target is on a Curve volume, a rescue can lose copies, or the data of a copy that is still listed, which step 2 would
+not notice. After a rescue, the caller must therefore run `Drain.repair_copies` before the next step. Step 3 runs it
+again, because the administrator can repair either store in between.
 """
 
 import asyncio
@@ -150,7 +152,8 @@ class Drain:
         # `history` is 0 until disks are lost. After that, check the copies again, because the administrator may have
         # rebuilt the source, which can bring objects back, or repaired the marker of a target that is empty.
         if self._stores.filesystem.history:
-            # This raises until the rescue is accepted, which saves reading all copies in vain.
+            # `before_deletion` raises until the administrator has accepted the rescue. Asking now, and not only below,
+            # saves reading all copies in vain.
             await self._stores.before_deletion()
             await self.repair_copies()
         await self._stores.before_deletion()

@@ -6,6 +6,9 @@ deletions succeeded. The metaserver forgets a slice only after that report, so a
 A *slice* is the record of one written range of a file, and names the objects with its data. Deleted files and removed
 slices are normally *due* only after a retention period. The command that reports the deletions also removes the inodes
 that are due, and their slices then become the garbage of a later batch.
+
+A *quota directory* is a directory with a quota of its own, such as that of a shared PVC. A `partition_ino` is an inode
+number that serves only to route a request to one partition of the metadata.
 """
 
 import asyncio
@@ -37,6 +40,7 @@ def find_waiting(space: SpaceReply) -> list[int]:
 
     Their writes may be held up until that space is freed. The result is meant for `CollectGarbage.waiting`.
     """
+    # `throttled` means that the directory's writes are already waiting, and `urgent` that they soon would.
     found = [each for each in space.directories if each.urgent and each.usage.unlinked]
     found.sort(key=lambda each: (each.throttled, each.usage.unlinked), reverse=True)
     return [each.quota_dir for each in found[:_MAX_WAITING]]
@@ -77,8 +81,8 @@ async def collect_batch(
     if not (due.garbage or due.inodes_due):
         return None
     if is_paced():
-        # A paced batch is slow, and inodes are removed only by the command at its end. A quota directory gets ENOSPC if
-        # too many of them are waiting, so reach that command as soon as possible while any are due.
+        # Inodes are removed only by the `CollectGarbage` at the end of a batch, and a quota directory gets ENOSPC if
+        # too many inodes await removal. A paced batch is slow, so cut it to one slice while any inodes are due.
         batch_size = 1 if due.inodes_due else _PACED_BATCH_SLICES
         due.garbage = due.garbage[:batch_size]
     failures = await _delete_objects(session, due.garbage, is_paced)

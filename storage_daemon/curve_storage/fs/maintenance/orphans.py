@@ -115,6 +115,7 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
         names = list(orphans)
         if not dry_run:
             for first in range(0, len(names), MAX_PAGE_ITEMS):
+                # This raises if objects must not be deleted now, as after a rescue that has not been accepted yet.
                 await session.stores.before_deletion()
                 await session.stores.client(store_id).delete(names[first : first + MAX_PAGE_ITEMS])
         report.names = [*report.names, *names][:MAX_LISTED_NAMES]
@@ -202,8 +203,8 @@ class _Scan:
             note_progress()
             for name, size in page:
                 self._listed.add(_listing_entry(store_id, size, name))
-                # The marker identifies the store's file system, and the suffix marks a released mount. Neither is file
-                # data.
+                # The marker identifies the store's file system. An object with the suffix records that a mount was
+                # ended from outside, as when its node is lost. Neither is file data.
                 if name in self._referenced or name == MARKER_NAME or name.endswith(RELEASED_SUFFIX):
                     continue
                 if len(candidates) < max_candidates and await self._is_abandoned(name):

@@ -45,7 +45,8 @@ class MaintenanceSession:
 
     Attributes:
         filesystem: Its description when the session began.
-        fetch_history: Asks the MDS for its current `history`. Raises CurveError.
+        fetch_history: Asks the MDS for the file system's current `history`. That number changes with each rescue from
+            lost disks, after which a version of a file can recur with other contents. Raises CurveError.
     """
 
     filesystem: pb.Filesystem

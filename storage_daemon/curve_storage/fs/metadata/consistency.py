@@ -1,5 +1,10 @@
 """Check the consistency of a partition's metadata, for `curve fs fsck` and before an import.
 
+A *partition* is the part of a file system's metadata that one copyset holds, as a sorted key-value store. A key is one
+byte for its kind (such as `keys.ENTRY`), then numbers of 8 bytes, and sometimes a name. A *slice* is the record of one
+written range of a file. A *quota directory* is a directory directly below the root that has its own quota.
+`inode.quota_dir` is the one to which an inode is charged, or 0.
+
 The check is read-only and needs about 20 bytes of memory per inode, and 200 bytes per shared slice.
 
 It recomputes every counter from the keys that it summarizes, and checks each index against what it indexes. This module
@@ -127,6 +132,7 @@ class _ConsistencyCheck:
     def _check_entry(self, key: bytes, value: bytes) -> Iterator[Problem]:
         """Check a directory entry, and count it for its parent directory and for the inode that it names."""
         (ino,) = keys.unpack(key, 1)
+        # The name follows the kind and the directory's inode number.
         name = key[9:]
         entry = directories.decode_entry(value)
         if self._partition.get(keys.key(keys.POSITION, ino, entry.position)) != entry.ino.to_bytes(8) + name:
@@ -225,6 +231,7 @@ class _ConsistencyCheck:
         partition = self._partition
         ino = inode.ino
         index = self._index_of(inode.ino)
+        # The high bits of an inode number are its partition. The low INO_BITS come from the partition's counter.
         is_allocated = ino % (1 << INO_BITS) <= partition.state.ino_counter
         if index is None or key != keys.key(keys.INODE, ino) or not is_allocated:
             yield keys.first_number(key), f"the inode number {ino} belongs to another inode or will be assigned again"

@@ -1,8 +1,17 @@
 """Pass each command to the operation that implements it, after the checks that depend on its sender.
 
-A command comes from an administrator or from a *session*, which is a mount or a maintenance worker. The functions here
-raise OSError if the command fails, and LeaseConflictError if it must wait for a lease. The caller then discards its
-changes.
+`commands` calls this module on the metaservers, to apply a command to a *partition*, one part of a file system's
+metadata. A command comes from an administrator or from a *session*, which is a mount or a maintenance worker. The
+functions here raise OSError if the command fails, and LeaseConflictError if it must wait for a lease or a delegation.
+The caller then discards the command's changes.
+
+A mount can hold these rights:
+
+    Write lease   It changes certain inodes locally, and sends the changes later as a *journal*.
+    Read lease    It answers queries about certain inodes from memory.
+    Delegation    It acknowledges writes to one file before it sends them. If the delegation is revoked, this *former
+                  holder* may still have unsent writes.
+    Reservation   Quota is set aside for the writes that it has acknowledged but not sent.
 
 A session uploads objects first, and then *commits* them with a command that adds them to a file. An object that is not
 committed, and no longer can be, is an *orphan*. The maintenance worker deletes those.
@@ -129,6 +138,8 @@ def run_admin_command(partition: Partition, command: Command) -> Reply:
         case EvictSession():
             return _evict_session(partition, command.session)
         case ResumeAfterRescue():
+            # The copyset continues from one replica, which may lack acknowledged commands. No mount may go on with its
+            # cached state, and no inode number that a lost command has issued may be issued again.
             for session_id in sorted({*sessions.list_open(partition), *command.mounts}):
                 _evict_session(partition, session_id)
             partition.state.ino_counter += _INOS_SKIPPED_BY_RESCUE
@@ -169,7 +180,8 @@ def run_session_command(
     if isinstance(command, (Write, Append)) and command.reserved:
         partition.reserving_session = session_id
     reply = _run_mount_command(stored, partition, session, session_id, command)
-    # Every command that depends on a file's content or size returns its inode.
+    # Block the command if its reply has an inode that is delegated to another mount, whose writes may be missing. This
+    # covers every command that depends on a file's content or size, because each of those returns the inode.
     delegations.check_reply(reply, session_id)
     return reply
 
@@ -215,7 +227,7 @@ def _check_may_change(partition: Partition, session: sessions.MountSession, sess
     if journaled.changes_content(command):
         locks.check_not_revoked(partition, command.ino, session_id)  # type: ignore[union-attr]
         delegations.check_former_holder(partition, command.ino, session_id)  # type: ignore[union-attr]
-    # These lead to changes, which must not be based on content that lacks the former holder's writes.
+    # A mount takes a delegation or a lock in order to change the file, so it too waits for the former holder's writes.
     elif isinstance(command, AcquireDelegation) or (isinstance(command, SetLock) and not command.release):
         delegations.check_former_holder(partition, command.ino, session_id)
 

@@ -6,6 +6,12 @@ One quota directory owns the data, and the clones in others *borrow* it.
 
 A snapshot stores its inodes and slices in *pages*. A slice that changes while the snapshot is being taken is *captured*
 under a key of its own. *Garbage* is a removed slice whose objects have yet to be deleted.
+
+The methods decode keys of these forms, without the letter that gives each key's kind:
+
+    Slice       inode, chunk, sequence number
+    Shared      inode, followed by numbers that identify the slice's data
+    Garbage     time, inode, two numbers that make the key unique, quota directory
 """
 
 from collections import Counter, defaultdict
@@ -67,8 +73,9 @@ class SpaceCheck:
         shared_key = sharing.key_of_slice(inode.ino, seq, file_slice)
         if (record := sharing.find(self._partition, shared_key)) is None:
             return
-        # Inline data moves into the record when the file removes the slice. So if the record has the data, the file's
-        # slice is a later copy, which a compaction happened to give the same key.
+        # A record gets the data of an inline slice only when the file removes that slice. If the file has a slice with
+        # this key nevertheless, a compaction has written the same data again and reused the sequence number. That new
+        # slice is no reference to the record.
         if record.file_slice.data:
             return
         self._file_references[shared_key] += 1

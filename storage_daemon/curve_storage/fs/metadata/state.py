@@ -4,6 +4,9 @@ Times are milliseconds on the *partition's clock*, by which sessions, leases and
 advance it, each by a few seconds at most, so neither an outage nor a wrong wall clock moves it far.
 
 A mount is identified by its *session* ID, and a quota directory by its inode number.
+
+Partition 0 holds the root directory. If a quota directory lives in another partition, its entry in the root is a
+*referral* to that partition. A *slice* is one written range of a file.
 """
 
 import msgspec
@@ -97,8 +100,10 @@ class PartitionState(msgspec.Struct, array_like=True):
         last_revoked_ticket: The highest ticket of a referral that this partition has given up. A ticket numbers the
             referrals in the order of their creation, so this lets the partition recognize a delayed command.
         encrypted: Whether the data of all slices must be encrypted.
-        trash_history: The last `ExpireTrash.history` other than 0.
-        trash_restarted_at: The time at which that value arrived. No trash entry counts as older.
+        trash_history: The last `ExpireTrash.history` other than 0. That number changes with each rescue of the file
+            system after a loss of disks.
+        trash_restarted_at: The time at which that number arrived. The retention time of all earlier trash entries
+            starts again then.
     """
 
     retention_ms: int = 0

@@ -19,7 +19,10 @@ lists A as unfinished. That acknowledges only 8, and the commands behind 7 and 9
 
 The pages of a file have no timeout. A mount therefore also reports the files that it has open, and holds them for as
 long as it keeps polling. If there is a *gap* in which it may have missed a change, the next reply says so, and the
-mount checks all of these files. The reply to a poll also delivers the recalls of delegations.
+mount checks all of these files.
+
+The reply to a poll also delivers *recalls*. A recall asks a mount to return a file's *delegation*, which is its right
+to delay its writes to that file and to grant the file's locks itself.
 
 Nothing is replicated. For its first HOLD_SECONDS, a new leader assumes that the mounts hold everything. That covers all
 replies of its predecessor, because a mount counts their lifetime from before it sent the request.
@@ -334,9 +337,11 @@ class CacheHolders:
         files = holder.open
         is_held = self._now() < files.until
         is_known_list = query.term == self._term and files.number != 0 and query.open_list == files.number
+        # There is no gap only if the hold on the files has never run out, and the mount names this leader's valid list.
         has_gap = not (is_held and is_known_list)
         if query.open_inos is not None:
-            # After a gap this may be a delayed duplicate, which must not remove the files of a newer list.
+            # A poll that names another list than the one held may be a delayed duplicate. It must not remove the files
+            # of the newer list, so the two are merged.
             files.inos = files.inos.union(query.open_inos) if has_gap and is_held else frozenset(query.open_inos)
             self._last_open_list += 1
             files.number = self._last_open_list

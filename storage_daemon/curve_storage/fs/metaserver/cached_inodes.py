@@ -5,6 +5,12 @@ attributes, but only some, such as a rename, invalidate the names.
 
 A mount *holds* an inode while its kernel may have it cached. The record may contain too much, which only costs a
 needless invalidation, but never too little. Times are monotonic.
+
+The partition's leader keeps a `CachedInodes` for each mount (see `cache_holders`). After each command, it builds a
+`Change`, and sends an invalidation to each other mount that `is_affected`.
+
+A *quota directory* is a directory tree with its own quota, such as that of a PVC. A *lease* lets a mount use inodes in
+one of them for a while without asking the leader.
 """
 
 from collections.abc import Collection

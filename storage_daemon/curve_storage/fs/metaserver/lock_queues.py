@@ -14,6 +14,9 @@ lock and requests a second could wait for a waiter that waits for the first.
 Nothing is replicated, and the queues decide only the order. They cannot make two conflicting locks succeed. A new
 leader rebuilds them from the polls, which say how long each waiter has waited. The waiters of a mount that has not
 polled for WAITER_TTL are dropped, and regain their places in the same way if it returns.
+
+A mount that is the only user of a file can take over the management of its locks with `TakeLocks`, and gives it back
+with `ReturnLocks`. The leader calls `add_waiters` before it proposes a command, and `on_applied` after applying one.
 """
 
 import asyncio
@@ -100,11 +103,13 @@ class LockQueues:
         queue = self._queues.get(command.ino)
         if queue is None:
             return command
+        # With `has_waiters`, the state machine refuses to hand the file's locks over to the mount.
         if isinstance(command, TakeLocks):
             return replace(command, has_waiters=True)
         if command.release:
             return command
         requested = replace(command.lock, session=session)
+        # `command.waiter` is the waiter whose turn it is. It is 0 for a new request, which comes after the whole queue.
         earlier = takewhile(lambda entry: (entry.lock.session, entry.id) != (session, command.waiter), queue)
         conflicting = (entry.lock for entry in earlier if locks.conflicts(entry.lock, requested))
         return replace(command, ahead=list(islice(conflicting, MAX_WAITERS_AHEAD)))
@@ -135,7 +140,7 @@ class LockQueues:
         """Make these the waiters of a mount for WAITER_TTL. Those that are already known keep their places."""
         if (expiry := self._expiries.pop(session, None)) is not None:
             expiry.cancel()
-        # The next data process of a mount uses the same IDs for other waiters.
+        # The ID alone does not identify a waiter, because a restarted data process reuses IDs for other waiters.
         former = {(entry.id, entry.ino, entry.lock): entry for entry in self._entries.pop(session, ())}
         entries = []
         for waiter in waiters:

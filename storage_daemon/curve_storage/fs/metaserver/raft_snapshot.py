@@ -10,6 +10,9 @@ The receiver fills a new database for each attempt, and renames only a complete 
 For example, suppose that the pages so far reach up to the key "m", and a command changes "c" and "x". Only "c" is
 queued, because "x" will be read with its new value. Each batch has the next page and some of the queued changes. The
 transfer is complete when the last page has been read and the queue is empty, with no command applied in between.
+
+A command's `changes` map keys to their new values, or to None for a deletion. Its `ranges` are whole ranges of keys
+that it deletes.
 """
 
 import asyncio
@@ -164,7 +167,8 @@ class ReplicaSource:
         if page:
             last_key, _ = page[-1]
             self._unread = last_key + b"\0"
-        # Only the last batch has the index, which thus shows that nothing is missing.
+        # The key APPLIED holds the applied log index. Only the last batch may have it, because the receiver takes it as
+        # proof that nothing is missing.
         batch.changes.pop(keys.APPLIED, None)
         # A page that is not full has reached the end of the database. Waiting for an empty one could take forever,
         # because clients may keep appending keys.

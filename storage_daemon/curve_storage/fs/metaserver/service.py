@@ -5,6 +5,13 @@ mount's token is valid only for its own. `Admission` decides which requests are 
 
 Two unrelated leases appear here. A *write lease* lets a mount change inodes locally. During the *Raft lease*, the
 leader is certain that no other leader exists.
+
+A *delegation* lets one mount acknowledge writes to a file before it sends them. To *recall* a delegation or a write
+lease is to ask its holder to give it up. The leader also keeps two things in memory for each partition:
+
+- `cache_holders` knows which mounts may have cached an inode, or have it open. Each mount keeps a long poll open
+  (`WatchInvalidations`), through which it gets *invalidations* of changed inodes and the recalls of its delegations.
+- `lock_queues` orders the blocking lock requests. `add_waiters` adds to a command those that it must not overtake.
 """
 
 import asyncio
@@ -87,6 +94,7 @@ def _reply(request: Request, holders: CacheHolders, session: int, command: Comma
     if isinstance(command, AcquireDelegation) and holders.is_open_elsewhere(command.session, command.ino):
         result = encode(Reply(errno.EBUSY))
     # A mount without open files does not poll. It can still have a delegation, if creating a file has failed halfway.
+    # It therefore gets its recalls with the reply to the renewal of its session.
     is_renewal = isinstance(command, RenewSession) and command.open_files_reported
     if is_renewal and (recalled := holders.take_recalls(session)):
         result = encode(msgspec.structs.replace(decode_reply(RenewSession(), result), recalled=recalled))

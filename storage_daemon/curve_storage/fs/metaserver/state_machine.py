@@ -118,6 +118,7 @@ class MetadataStateMachine:
         self._context = context
         self._closed = False
         self._sources: list[raft_snapshot.ReplicaSource] = []
+        # This call initializes the state that only a leader uses.
         self.on_role(False, 0)
         self._open()
 
@@ -191,8 +192,9 @@ class MetadataStateMachine:
         """Do nothing, because `apply` leaves no work to finish at the end of a batch."""
 
     def on_role(self, leader: bool, term: int) -> None:
-        """Forget what mounts have cached and wait for, because another leader may have answered them meanwhile."""
+        """Forget what the mounts have cached and which locks they wait for. Another leader may have served them."""
         self._term = term
+        # Until this time, mounts may still use what they have cached from the previous leader.
         self._inherited_until = self._context.clock.monotonic() + HOLD_SECONDS
         self._holders: dict[tuple[int, int], CacheHolders] = {}
         self._lock_queues: dict[tuple[int, int], LockQueues] = {}

@@ -175,6 +175,7 @@ class FilesystemMount:
             mount_point: Where this process sees the mount. It looks up paths there to make the kernel notice
                 directories that other mounts have moved (see `moved_directories`).
         """
+        # Set up the disk cache, starting from one that an ended mount of this file system has left, if there is any.
         owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session, self.cipher)
         retained.claim(caches, owner.filesystem, directory / retained.CACHE_DIRECTORY)
         stores = self._objects.stores
@@ -183,6 +184,7 @@ class FilesystemMount:
         filesystem.is_read_only = self._read_only
         filesystem.start(self._grant.run_renewals())
         self._background = BackgroundTasks(filesystem)
+        # The client sends this command before it first uses a partition. That fences the earlier processes there.
         self._remote.registration = self._background.registration
         self._metadata.open_journals(
             directory, SmallFileUploader(self._objects, self._cluster.clock), take_leases=write_behind
@@ -197,6 +199,8 @@ class FilesystemMount:
         await self._recover_first_partition()
         filesystem.start(cache.run())
         operations = FilesystemOperations(filesystem, kernel_cache, mount_point)
+        # When another mount has a database or exclusive access, the program here gets only a lock error. The reporter
+        # tells the MDS, so that the user gets a Kubernetes event with the cause.
         refusals = RefusalReporter(filesystem, self._cluster, kernel_cache.names.find)
         operations.locks.on_database_refused = refusals.on_database_refused
         operations.xattrs.on_exclusive_access_refused = refusals.on_exclusive_access_refused
@@ -228,7 +232,8 @@ class FilesystemMount:
         # committed or dropped the staged writes that it has inherited (`filesystem.settled`).
         self._remote.settled = lambda: session.is_takeover_complete and filesystem.settled
         self._background.start(read_only=self._read_only)
-        # The files that an earlier process has opened may have been changed since its last poll.
+        # Other mounts may have changed the files that an earlier process has opened, since that process last polled the
+        # metaservers for invalidations. Start to poll their partitions.
         for ino in filesystem.handles.by_inode:
             self._metadata.watch_partition(ino)
 

@@ -6,6 +6,12 @@ name, because a failure of this node would otherwise leave an incomplete file in
 The metaserver refuses a new name for a file that has `Inode.write_error`. This module adds what only this node knows,
 and covers the files below a directory. An inode does not record its paths, so those files are found by listing the
 tree. That happens only if the quota directory has a file that may be mapped for writing, or that has lost writes.
+
+Writes can be on this node in two forms: *staged* on its disk and already acknowledged, or in the kernel's dirty pages
+of a memory *mapping*. They are *dropped*, or lost, if their upload or commit fails permanently. A *quota directory* is
+a directory directly below the root that has its own quota, such as that of a PVC. Every inode records its own, so
+*nearby* files, those in the same quota directory, are cheap to find. `ino >> INO_BITS` is the metadata partition of an
+inode.
 """
 
 import errno
@@ -60,7 +66,7 @@ class Publisher:
                 await self._raise_write_errors_below(inode)
 
     async def _flush_below(self, directory: Inode) -> None:
-        """Commit the staged writes in a directory's quota directory, and the mapped pages that may be below it."""
+        """Commit the mapped pages of the files that may be below a directory, and all nearby files' staged writes."""
         nearby = [file for file in self._files.files.values() if _may_be_in_quota_dir_of(file, directory)]
         mapped = [file for file in nearby if self._files.may_be_mapped(file.ino)]
         for ino in await self._select_below(directory, mapped):

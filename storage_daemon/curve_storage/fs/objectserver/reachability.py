@@ -2,8 +2,9 @@
 
 Several object servers share the volume. The *holder* has it attached, and the others are *standbys*.
 
-The holder and a standby run the same test. The volume moves only if the holder fails it and the standby passes it, so a
-fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
+The holder does its I/O through `WatchedVolume`, and tests the offsets at which that is stalled with `can_reach`. A
+standby learns the offsets that have failed this test, and runs it too. The volume moves only if the standby passes, so
+a fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
 """
 
 import asyncio
@@ -29,7 +30,12 @@ _MAX_OFFSETS: Final = 16
 
 
 class WatchedVolume:
-    """Implements `volume_backend.device.BlockIO`, and records which operations are in progress."""
+    """Implements `volume_backend.device.BlockIO`, and records which operations are in progress.
+
+    A mount can also transfer data directly to and from the chunkservers: it reads with a *ticket*, and sends writes
+    that the holder has *delegated* to it. Those transfers are not watched. The holder confirms each delegated write
+    that was applied, and revokes the others. A revocation is I/O of the holder, and is watched.
+    """
 
     def __init__(self, volume: BlockVolume, clock: Clock) -> None:
         self._volume = volume
@@ -60,6 +66,7 @@ class WatchedVolume:
 
     def delegate_writes(self, ranges: list[tuple[int, int]]) -> list[tuple[str, ChunkMeta]]:
         issued = self._volume.delegate_writes(ranges)
+        # `issued` has one write for each chunk of each range, or is empty if the writes cannot be delegated.
         offsets = [start for offset, length in ranges for start, _ in split_range(offset, length, CHUNK_SIZE)]
         self._delegated.update((write, offset) for (_, write), offset in zip(issued, offsets, strict=False))
         return issued

@@ -9,6 +9,14 @@ NotFound, because the server may have been started on the wrong disk.
 A *session ID* identifies one mount, and is the first part of the names of its objects. When a mount is released, an
 administrator stores a further marker for it, whose name ends with RELEASED_SUFFIX. The server then refuses that mount,
 although its token has not expired.
+
+If the objects are on a Curve volume, a client can transfer their data directly to and from the chunkservers:
+
+- TICKETS returns signed permissions, called *tickets*, to read the parts of objects.
+- BEGIN_UPLOAD reserves space and returns tickets to write to it. A chunkserver answers each write with a signed
+  *receipt*. COMMIT_UPLOAD then presents the receipts and any remaining data, and stores the object.
+
+Only the *active* server of a volume, which is the one that holds it, issues tickets. The others are standbys.
 """
 
 import asyncio
@@ -274,6 +282,7 @@ async def _commit_upload(request: Request, object_request: ObjectRequest, store:
         raise Unimplemented("only the active object server of a volume commits uploads", todo="Write with PUT")
     commit = protocol.decode_commit(request.payload)
     receipts = [write_tickets.verify_receipt(each, _keyring(request), request.identity) for each in commit.receipts]
+    # Continue the checksum of the directly written data, from the last receipt, over the remaining data.
     _check_transit(object_request, crc32c(commit.rest, receipts[-1].checksum_after))
     await store.commit_upload(object_request.name, receipts, commit.rest)
 

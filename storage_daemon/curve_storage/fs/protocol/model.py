@@ -13,7 +13,8 @@ live and 4 MiB as hidden.
 
 A *session* is the record of one mount or maintenance process. A *lease* lets a mount change inodes locally, and send
 the changes later from its *journal*. The *partition's clock* counts milliseconds, and only commands advance it. A
-*tenant* is usually a namespace.
+*tenant* is usually a namespace. A *delegation* lets one mount acknowledge writes to a file before it has sent them. It
+is *revoked* if that mount stops responding.
 """
 
 import stat
@@ -345,7 +346,7 @@ class Inode(msgspec.Struct, array_like=True):
     delegated_to: int = 0
     """The session of the mount that may have unsent writes to this file, or 0. See `fs.metadata.ops.delegations`."""
     revoked_from: int = 0
-    """The session whose delegation was last revoked, until it returns that or another changes the content."""
+    """The session whose delegation was last revoked, until it returns the delegation or another mount writes."""
 
     def accepts_delayed_writes(self, session: int) -> bool:
         """Return whether the writes that a mount has acknowledged under its delegation can overwrite no newer data."""

@@ -245,7 +245,9 @@ async def _build(
     (directory_ino,) = begun.inos
     try:
         await _add_pages(session, job, directory_ino, pages, read)
-        # A rescue of an object store ends no session. It may be accepted before this directory can be checked.
+        # In a *rescue*, an object store continues from one replica, and may lose objects that were just copied. Each
+        # rescue changes the file system's `history`. Nothing else would reveal the loss: this session continues, and
+        # an administrator may accept the rescue before this directory has a name and can be checked.
         if read is not None and await session.fetch_history() != session.filesystem.history:
             raise Aborted(
                 f"cannot create {job.target.name!r}: a rescue may have lost data that was already copied",

@@ -2,6 +2,11 @@
 
 `maintainer` calls each of these periodically. They raise CurveError. A `partition_ino` is an inode number that serves
 only to address a partition: its high bits are the partition's number, and ROOT_INO stands for partition 0.
+
+A *quota directory* is a directory in the root with a quota of its own, such as that of a PVC. Partition 0 holds the
+root. If a quota directory lives in another partition, its entry in the root is a *referral* to that partition. No
+command changes two partitions, so an interruption can leave a referral without its directory. A *rescue* continues a
+partition from a minority of its replicas, which may have lost the latest commands.
 """
 
 import os
@@ -84,8 +89,9 @@ class ReferralRepair:
         referred = await referrals.list_names(metadata, self._partition_ino)
         existing = {each.name for each in await quotas.list_partition(metadata, self._partition_ino)}
         # A rescue can leave partition 0 further behind than this one, whose newest directories are then unreachable.
-        # Assigning a name is safe even if its directory is just being created or deleted. `history` is 0 until disks
-        # are lost. A referral that is missing before then shows damage, which fsck must still be able to find.
+        # Adding their referrals is safe even if a directory is just being created or deleted. It is done only once
+        # `history` is not 0, which means that disks were lost. Before then, a missing referral shows damage, which fsck
+        # must still be able to find.
         if self._session.filesystem.history:
             for name in sorted(existing - referred):
                 await referrals.assign_name(metadata, name, self._partition_ino)

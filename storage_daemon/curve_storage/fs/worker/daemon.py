@@ -36,8 +36,12 @@ class Worker:
         self._bandwidth = TokenBucket(config.bandwidth, cluster.clock.monotonic(), burst=OBJECT_SIZE)
         self._tasks = TaskSet()
         self._maintainers: dict[tuple[int, int], asyncio.Task[None]] = {}
-        """By the file system's ID and `history`. A survivor cannot end a session that it has missed, so a maintainer
-        would otherwise not learn of a rescue."""
+        """By the file system's ID and `history`, a random number that changes with each rescue or restore.
+
+        A new `history` thus restarts the maintainer. In a *rescue*, a copyset that has lost its quorum continues from
+        one replica, which ends the sessions that it knows. That replica may have missed the start of the maintainer's
+        session, so the maintainer would otherwise not learn of the rescue.
+        """
         self._rotations: set[str] = set()
         """The file systems whose key rotation is being finished."""
         self._problem: str | None = "the worker has not reached the MDS yet"

@@ -6,6 +6,10 @@ all tasks. This module only decides when they run; the work is in the modules th
 The worker's *session* identifies it to the metaservers, as that of a mount does. A *partition_ino* is an inode number
 that serves only to address a partition: its high bits are the partition's number, and ROOT_INO stands for partition 0.
 A quota directory is *urgent* if its writes will soon have to wait until its overwritten and deleted data is freed.
+
+In a *rescue*, a copyset continues from one replica, which may lack the last changes. Data that looks like garbage may
+then be the only copy. The `DeletionGate` therefore makes every deletion of the session raise DeletionPausedError until
+an administrator has accepted the rescue, and also while the MDS cannot be asked whether there is one.
 """
 
 import asyncio
@@ -163,7 +167,8 @@ class Maintainer:
         try:
             await step
         except DeletionPausedError as pause:
-            # A rescue is no failure, and the health reports it. An MDS that does not answer is one.
+            # The error has a cause only if the MDS did not answer, which counts as a failure. Otherwise the pause is
+            # due to a rescue, which the cluster's health already reports.
             if pause.__cause__ is not None:
                 self._report_failure(task, pause.__cause__)
             await asyncio.sleep(_RETRY_SECONDS)

@@ -7,6 +7,11 @@
   and each worker has a *session* with the metaservers, and can commit its uploads only while that lasts.
 
 A quota directory is *urgent* if its writes will soon have to wait until its overwritten and deleted data is freed.
+It is `throttled` once they do wait.
+
+In a *rescue*, a copyset that has lost its majority continues from one replica, which may lack the last changes. Data
+that looks deleted may then still be needed. The *gate* therefore blocks deletions, by raising DeletionPausedError,
+until an administrator has *accepted* the rescue.
 """
 
 import asyncio
@@ -95,7 +100,7 @@ class Reclaimer:
         """Return whether space is so short that garbage is deleted before its retention period has passed.
 
         That has a price: readers that have cached old slices must retry, and an export of the metadata (a *dump*)
-        becomes unusable. It is not paid for a large store that is nearly full but still has gigabytes free.
+        becomes unusable. A large store that is nearly full but still has gigabytes free therefore does not count.
         """
         return self._is_store_short() or bool(self._scanner.urgent)
 
@@ -105,8 +110,8 @@ class Reclaimer:
     def _is_out_of_space(self) -> bool:
         """Return whether writes stop unless something is deleted.
 
-        Garbage then bypasses the gate. No file refers to it, and a change that a rescue has lost cannot have added a
-        reference, so this costs only what an early collection always does.
+        Garbage is then deleted even while the gate is closed. No file refers to garbage, and a change that the rescue
+        has lost cannot have added a reference. The price is thus only that of `_should_collect_early`.
         """
         return self._is_store_short() or any(each.throttled for each in self._space.directories)
 
@@ -119,7 +124,8 @@ class Reclaimer:
 
     async def expire_trash(self) -> None:
         while self._space.trash_due:
-            # Even a full store waits for the acceptance, because the rescue may have undone a recovery from the trash.
+            # The trash never bypasses the gate, even if the store is full, because a rescue may have lost the recovery
+            # of a file from the trash. `history` is a number that each rescue changes.
             command = ExpireTrash(history=await self._gate.check())
             reply = await self._session.metadata.execute(self._partition_ino, command)
             if not reply.purged:

@@ -10,6 +10,10 @@ being copied) through MOVED (the originals stay until every mount knows of the c
 Each partition has its own `StoreTasks` for tiering. Only that of the first partition runs `drain` and `measure`.
 
 `session` has the worker's clients for the metadata and the stores. `partition_ino` is any inode number in a partition.
+
+In a *rescue*, an administrator declares disks lost, and their copysets continue from replicas that may lack recent
+writes. Partition 0 may then have an older table than the MDS, and a drain's target may have lost some of its copies.
+`filesystem.history` is 0 until the first rescue, and stays set after the administrator has accepted it.
 """
 
 import math
@@ -43,7 +47,7 @@ class StoreTasks:
         self._published_version = 0
         self._turn = 0
         self._repaired: set[tuple[int, int]] = set()
-        """The source and target of each drain whose copies are repaired. A rescue makes the worker start afresh."""
+        """The (source, target) of each drain whose copies have been checked. After a rescue, this object is new."""
         self._last_scan = -math.inf
 
     async def drain(self) -> None:
@@ -71,7 +75,7 @@ class StoreTasks:
                 copied = metrics.MOVED.labels(self._name, "drain")
                 drain = Drain(admin, table, store_id, self._compactor.bandwidth, copied.inc)
                 route = (store_id, table.entries[store_id].target)
-                # `history` is 0 until disks are lost, and also shows a rescue that has been accepted.
+                # After a rescue, check the copies once against their originals, before the drain deletes those.
                 if self._session.filesystem.history and route not in self._repaired:
                     await drain.repair_copies()
                     self._repaired.add(route)

@@ -7,6 +7,10 @@ reported from `context.monitor`.
 mds.proto describes each field. A volume's `held` bytes are those that it stores only for its snapshots, and `charged`
 is what it counts against its pool (see `view.ledger`). A disk's *scatter width* is the number of other disks with which
 it shares a copyset. A pool is *open* if new data may be placed in it.
+
+Several chunkserver *processes* can serve one disk. Each has its own `ChunkServerRecord` and ID, and copysets list those
+IDs as their members. A `pb.ChunkServer` describes a whole disk, which has the ID of its first process. Metaservers use
+the same records and messages.
 """
 
 from collections import Counter as Tally
@@ -258,6 +262,8 @@ def _pool(term: LeaderTerm, record: PoolRecord, unhealthy: int) -> pb.Pool:
     )
     if record.kind == BLOCK and term.pools.is_open(record):
         config = context.config
+        # `left` is what can still be provisioned to volumes. `offline` is the capacity that is missing because disks
+        # are offline, and `left_with_offline` is what `left` will be when those disks are back.
         left = term.space.unprovisioned_bytes(record.name)
         # A volume is charged for whole chunks.
         largest = min(left - left % CHUNK_SIZE, config.max_volume_size)
@@ -311,6 +317,7 @@ def mark_near_members(reply: pb.GetCopysetsReply, tables: Tables, *, node: str, 
 
 def name_members_by_disk(reply: pb.GetCopysetsReply, tables: Tables) -> None:
     """Replace the IDs of chunkserver processes with those of their disks, which administrators know."""
+    # If no disk has a second process, the IDs of processes and disks are the same.
     if not tables.further_processes:
         return
     for described in reply.copysets:
@@ -353,6 +360,7 @@ def io_rates(context: MdsContext, chunkservers: Iterable[int]) -> pb.IoRates:
 
 
 def feature_level(context: MdsContext, levels: FeatureLevelManager) -> pb.FeatureLevel:
+    # `prospect` is None unless this MDS supports a higher level. `prospect.behind` names the daemons that do not.
     prospect = levels.pending_level()
     return pb.FeatureLevel(
         level=context.tables.level,

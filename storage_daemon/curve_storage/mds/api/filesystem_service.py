@@ -37,6 +37,8 @@ def _describe(term: LeaderTerm, record: FilesystemRecord) -> pb.Filesystem:
     """Return a file system with all its mounts, the nodes that may mount it, and any rescue of its object stores."""
     described = _to_proto(record, _mounts_to_proto(term, term.filesystems.mounts(record.id)), record.nodes)
     tables = term.context.tables
+    # A *rescued* volume has continued from a minority of its replicas, and may have lost writes. If it holds an object
+    # store, every file system that may have objects there is reported as rescued too.
     for volume in (tables.entries[each] for each in tables.rescued_volumes):
         if tables.has_usable_data(volume) and record.name in find_store_users(tables.filesystems.values(), volume):
             described.rescued_ms = max(described.rescued_ms, volume.rescued_ms)

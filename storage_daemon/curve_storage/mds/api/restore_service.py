@@ -94,6 +94,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
 
     async def Report(self, request: pb.RestoreReport, context: Context[Any, Any]) -> pb.RestoreReportReply:
         term = await self._term_for_client(context)
+        # `rescued_epoch` changes when a copyset of the volume continues from a minority of its replicas, which can lose
+        # restored blocks. `report` ignores `finished` if the value has changed since the service began to copy.
         entry = await term.run(
             term.instant_restores.report(
                 request.volume_id,
@@ -116,6 +118,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         # A node may fetch only for a volume that is attached to it, and a storage daemon only for an object server's.
         check_node(entry, calling_node())
         check_server(entry)
+        # `source` is the volume that is being restored: this one or, for a clone, the one that it reads from.
         # There is nothing to fetch if the restore has finished, or if the backup has no data in this segment.
         restore = source.pending_restore if (source := term.instant_restores.find_source(entry)) else None
         if restore is None or not restore.covers(index):

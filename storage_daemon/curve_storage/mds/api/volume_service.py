@@ -259,6 +259,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 with_key=request.with_key,
             )
         )
+        # Opening counts as a sign of life of the volume's node. If this session serves as that node's heartbeat, the
+        # result tells the client how often to refresh it.
         heartbeat_ms = term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
         if opened.session.write:
             await record_facts(term, [opened.entry.id], context)
@@ -280,6 +282,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         _restrict_server(term, "", request.volume_id)
         arrived = term.context.clock.monotonic()
         opened = await term.run(term.opener.refresh(request.volume_id, request.session, calling_node()))
+        # The client raises this counter with every write or discard, so it shows whether the content has changed.
         term.sessions.record_mutations(opened.session, request.mutation_counter, arrived)
         shared_node = calling_node() or request.shared_node
         heartbeat_ms = term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
@@ -299,7 +302,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         term = await self._term_for_client(context)
         _restrict_server(term, "", request.volume_id)
         found = term.segments.get(request.volume_id, request.offset, calling_node())
-        # A segment that has data in the backup is allocated even for a reader, which would otherwise take it for zeros.
+        # In an *instant restore*, a volume is in use while it is filled from a backup. A segment that has data in the
+        # backup is then allocated even for a reader, which would otherwise take it for zeros.
         if found is None and term.instant_restores.covers(request.volume_id, request.offset):
             found = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
         elif found is None and request.allocate:

@@ -277,7 +277,12 @@ class FilesystemRegistry:
             return record
 
     def _with_earlier_losses(self, record: FilesystemRecord, found: FindingRecord) -> FilesystemRecord:
-        """Return an adopted file system with the marks that a rescue could not make while it had no record."""
+        """Return an adopted file system's record, with the fields that a rescue could not set while it had none.
+
+        In a *rescue*, disks are declared lost (`tables.lost`), and copysets continue from replicas that may lack
+        writes. A new `history` makes the nodes discard their disk caches. A nonzero `rescued_ms` has the file system
+        reported as rescued until an administrator accepts that.
+        """
         context = self._context
         if not context.tables.lost:
             return record

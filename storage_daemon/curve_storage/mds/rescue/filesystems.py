@@ -1,8 +1,16 @@
 """End the mounts of the file systems that have a partition in a copyset that is being rescued.
 
-The survivor may lack acknowledged commands, so no mount may continue with its caches, leases and locks. A mount
-without a record gets no further token. The survivor also ends the sessions before it serves any request, and skips the
-inode numbers that it may have lost track of (see `ResumeAfterRescue`).
+In a *rescue*, a copyset that has lost its quorum continues from one replica, the *survivor*. That may lack acknowledged
+commands, so no mount may continue with its caches, leases and locks. `rescue.procedure` calls these methods:
+
+1. `fence` deletes the MDS's records of the mounts, so that they get no further access token. It also gives the file
+   system a new random `history`, which makes the nodes discard their disk caches.
+2. `list_partitions` supplies the IDs of those mounts for the order to the survivor. The survivor ends their sessions
+   before it serves any request, and skips the inode numbers that it may have lost track of (see `ResumeAfterRescue`).
+3. `accept` clears the *mark*, `rescued_ms`, when an administrator has accepted that writes may be lost.
+
+A *restore* replaces the MDS's records with a backup. If the metaservers have a file system that the backup lacks, the
+restore stores a `FindingRecord` for it. Such a file system is *unadopted* until it gets a `FilesystemRecord` again.
 """
 
 from collections.abc import Set
@@ -31,7 +39,8 @@ class FilesystemRescue:
     async def fence(self, copysets: Set[CopysetKey]) -> None:
         """Remove the mounts of the file systems in these copysets, and mark the file systems as rescued.
 
-        Those with an object store in a volume that has been fenced only get a new `history`.
+        A file system whose metadata is not affected, but whose object store is on a volume that is being rescued, keeps
+        its mounts and only gets a new `history`.
         """
         context = self._context
         pools = {pool for pool, _ in copysets}
@@ -55,7 +64,7 @@ class FilesystemRescue:
             await self._remove_unadopted_mounts(pools)
 
     async def _remove_unadopted_mounts(self, pools: Set[int]) -> None:
-        """Remove the mounts of the file systems that a restore has found in these pools. Their adoption marks them."""
+        """Remove the mounts of the unadopted file systems in these pools. They get the mark when they are adopted."""
         for finding in self._list_unadopted():
             if any(pool in pools for pool, _ in finding.partitions):
                 await self._context.state.commit(replace(finding, ended_mounts=self._list_mounts(finding)))
@@ -71,12 +80,15 @@ class FilesystemRescue:
         return {name for volume in fenced for name in find_store_users(tables.filesystems.values(), volume)}
 
     def _list_mounts(self, record: FilesystemRecord | FindingRecord) -> tuple[int, ...]:
-        """Return the IDs of a file system's mounts, after those that a rescue has ended most recently."""
+        """Return the IDs of the mounts that earlier rescues have ended, followed by those of the present mounts."""
         present = (each.id for each in self._registry.mounts(record.id))
         return tuple(dict.fromkeys((*record.ended_mounts, *present)))[-2 * MAX_MOUNTS :]
 
     def list_partitions(self, key: CopysetKey, *, is_fenced: bool) -> tuple[RescuedPartition, ...]:
-        """Return the partitions in a copyset, with the mounts from before its rescue."""
+        """Return the partitions in a copyset, with the mounts from before its rescue.
+
+        `is_fenced` says whether `fence` has run. It has not during a restore, when the survivor gets its order first.
+        """
         records: list[FilesystemRecord | FindingRecord] = [
             *self._context.tables.filesystems.values(),
             *self._list_unadopted(),

@@ -5,6 +5,9 @@ it from then on. The disk stops permanently as soon as it reaches the MDS or one
 
 A disk is *gone* if all its processes are silent, or it has failed. Its *replacement* is a later disk that has
 registered in its place, as happens when it is erased.
+
+Several processes can serve one disk. Each has its own record and ID, and the first one's ID stands for the disk. A
+*rescue* lets a copyset that has lost its quorum continue from a surviving replica.
 """
 
 import asyncio
@@ -53,7 +56,8 @@ async def select(context: MdsContext, transport: Transport, names: Sequence[str]
         await asyncio.sleep(_POLL_SECONDS)
     named = {disk for name in names for disk in _match(context, name)}
     selected = named.union(each.id for disk in named for each in context.tables.processes_of(disk))
-    # The daemon of a disk that hangs still sends frames.
+    # Ask the peers only about the disks that are gone because they are silent. The daemon of a failed disk may still
+    # send Raft messages, and a disk that is lost already needs no check.
     silent = {each for each in selected - context.tables.lost if not disks.has_failed(context.monitor, each)}
     silent = {each for each in silent if _is_gone(context, each)}
     await _check_unheard(context, transport, silent)
@@ -61,7 +65,11 @@ async def select(context: MdsContext, transport: Transport, names: Sequence[str]
 
 
 def _match(context: MdsContext, name: str) -> list[int]:
-    """Return the disks that an ID, an address, the name of a daemon or the name of a node stands for."""
+    """Return the disks that `name` stands for and that may be declared lost.
+
+    `name` is an ID, an address, the name of a daemon or the name of a node. Raises NotFound if it matches no disk, and
+    FailedPrecondition if all matching disks work.
+    """
     tables = context.tables
     if name.isdecimal():
         found = tables.processes_of(int(name))[:1]
@@ -76,9 +84,10 @@ def _match(context: MdsContext, name: str) -> list[int]:
         raise NotFound(f"no disk or node matches {name!r}", todo="List the disks: curve chunkserver list")
     gone = [each for each in found if each.lost or _is_gone(context, each.id)]
     if name.isdecimal():
+        # A disk that is online can be named only by its ID, and only if one of its copysets has no intact replica left.
         gone = gone or [each for each in found if _has_ruined_copyset(context, each.id)]
     else:
-        # A replacement has the same names, and may be down for a moment.
+        # A replacement has the same names as the disk that it replaces. Leave it out, even if it is down at the moment.
         replacements = {new.id for each in gone if (new := disks.find_replacement(tables, each)) is not None}
         gone = [each for each in gone if each.lost or each.id not in replacements]
     if not gone:
@@ -96,10 +105,12 @@ def _has_ruined_copyset(context: MdsContext, disk: int) -> bool:
     tables = context.tables
     now = context.clock.monotonic()
     records = (tables.copysets[key] for key in tables.copysets_on_disk(disk))
+    # `monitor.lost` returns the members whose replica is corrupt or missing. `tables.lost` has those declared lost.
     return any(context.monitor.lost(each, now).union(tables.lost).issuperset(each.members) for each in records)
 
 
 def _is_reported_member(context: MdsContext, member: int) -> bool:
+    """Return whether an ID without a record is a member of a copyset, or was in use before a metadata restore."""
     reports = (report for state in context.monitor.servers.values() for report in state.replicas.values())
     if member in context.monitor.used_before_restore:
         return True
@@ -140,11 +151,12 @@ async def declare_lost(context: MdsContext, members: Iterable[int]) -> None:
         named = sorted(members)
         new = [each for each in named if each not in tables.lost]
         known = (tables.chunkservers.get(each) or _unknown_disk(context, each) for each in named)
-        # Without an address, no client is sent to the disk any more.
+        # Clearing `is_loss_handled` permits rescues again. Without an address, no client is sent to the disk any more.
         records = [replace(each, admin=RETIRED, lost=True, is_loss_handled=False, address="") for each in known]
         await context.state.commit_in_batches(records)
     for member in new:
         if context.monitor.has_reported(member):
+            # A full report without any replicas makes the monitor forget those that the disk has reported.
             context.monitor.full_report(member, set(), set(), context.clock.monotonic())
         context.on_event("disk_declared_lost", {"chunkserver": member})
 

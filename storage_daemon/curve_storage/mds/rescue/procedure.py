@@ -1,18 +1,23 @@
 """Make the most current survivor of each copyset that has lost its quorum its only voter.
 
-Each step follows from the records and the reports, so the next MDS leader continues where this one has stopped:
+A *rescue* begins when an administrator declares disks lost. A *survivor* is an intact replica on another disk. The MDS
+leader calls `run_once` periodically, and sends the result of `orders_for` in its heartbeat replies. Each step follows
+from the records in etcd and the chunkservers' reports, so the next leader continues where this one has stopped:
 
 1. Wait until the survivors ignore the lost disks and have no leader, so that their logs are final.
 2. Choose one, and store that in `CopysetRecord.rescue`.
-3. Give the copyset's volumes new epochs, and end the mounts of its file systems.
+3. *Fence* the clients: give the copyset's volumes new epochs, and end the mounts of its file systems. Set `is_fenced`.
 4. Order the survivor to take over. It commits those fences first, so that no former client is ever served.
 5. When it reports as the leader, repair the volumes (see `volumes`), and remove `rescue` from the record.
 
 The schedulers then add replicas as usual. Other survivors are rebuilt too, because their logs may contradict the chosen
 one's. A copyset without a survivor is given up instead; see `topology.lost_copysets`.
 
-A *restore* of the metadata needs the copysets, and replaces the records of volumes and mounts. While one is running,
-step 4 therefore comes before step 3.
+There are two kinds of epochs. A volume's epoch fences its former clients. A copyset's epoch numbers its memberships:
+the survivor takes over with `rescue.epoch`, so the takeover is complete once `record.epoch` has reached that value.
+
+A *restore* replaces the MDS's metadata with a backup. It needs working copysets, and it overwrites the records of
+volumes and mounts that step 3 changes. While a restore is running, step 4 therefore comes before step 3.
 """
 
 from collections import defaultdict
@@ -81,6 +86,7 @@ class RescueProcedure:
     async def run_once(self) -> None:
         """Take the steps that are possible now."""
         tables = self._context.tables
+        # Steps 1 and 2. A declared loss permits rescues only until it is marked as handled.
         if declared := [each for each in sorted(tables.lost) if not tables.chunkservers[each].is_loss_handled]:
             await self._choose_survivors()
             await self._give_up_copysets()
@@ -89,23 +95,27 @@ class RescueProcedure:
         elif tables.restore is not None and tables.unestablished:
             # The restore waits for these copysets, whose creation may have been interrupted.
             await self._give_up_copysets()
-        # This follows the choice, because a restore marks only the data of the rescues that have begun before its end.
+        # Read this after step 2. If a restore ended during that step, it has not marked the data of the new rescues.
         is_restoring = tables.restore is not None
         if is_restoring:
+            # The restore undoes step 3, which must therefore be repeated afterwards.
             await self._set_fenced(self._list_pending(is_fenced=True), is_fenced=False)
         elif unfenced := self._list_pending(is_fenced=False):
+            # Step 3.
             await self._volumes.fence(unfenced.keys())
             await self._filesystems.fence(unfenced.keys())
             await self._set_fenced(unfenced, is_fenced=True)
+        # Step 4. Only during a restore may a survivor take over before step 3.
         await self._build_orders(self._list_pending(is_fenced=not is_restoring))
         if not is_restoring:
+            # Step 5. `repair_all` returns the copysets of the volumes that it could not repair yet.
             await self._finish(await self._volumes.repair_all())
 
     async def _end_declarations(self, declared: Sequence[int]) -> None:
         """Mark the loss of these chunkservers as handled, if all copysets that have a lost member have a quorum.
 
-        Such a member stays until there is a disk to replace it. If another replica is damaged meanwhile, only the
-        administrator may decide to rescue the copyset or to give it up.
+        A lost member stays in its copyset until there is a disk to replace it. If another replica is damaged meanwhile,
+        the old declaration must not start a rescue or give the copyset up. Only the administrator may decide that.
         """
         context = self._context
         tables = context.tables

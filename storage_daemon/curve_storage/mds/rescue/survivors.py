@@ -1,5 +1,13 @@
 """Decide what becomes of the copysets that have members on lost disks. This module performs no I/O.
 
+An administrator declares disks *lost* in a *rescue*. `rescue.procedure` acts on these decisions, and
+`api.rescue_preview` shows them in advance. A copyset has one of these outcomes:
+
+    QUORUM        Its survivors can elect a leader by themselves.
+    WAITING       They cannot, but a silent member may still return.
+    SURVIVOR      It continues from its most current survivor, which may lack acknowledged writes.
+    NO_SURVIVOR   It is given up.
+
 The replicas' own memberships count, and not the copyset's record, which lags behind a membership change. A *survivor*
 is an intact replica on a disk that is neither lost nor retired. A member is *gone* if it can never vote again: its disk
 is lost or retired, or its replica is corrupt or missing. It is *silent* if the MDS does not know its replica's state.
@@ -87,6 +95,7 @@ class Assessor:
 
     def is_settled(self, key: CopysetKey) -> bool:
         """Return whether the reported logs of a copyset's survivors are final, because nobody can append to them."""
+        # `beat.lost` has the members that a chunkserver ignores. It must know of all lost ones, and have no leader.
         return all(
             self._lost <= self._monitor.servers[member].beat.lost and not report.leader
             for member, report in self._reports(key).items()
@@ -101,6 +110,7 @@ class Assessor:
         key = record.pool, record.id
         if (report := self._monitor.servers[member].replicas.get(key)) is not None:
             return report.corrupt
+        # The member has no replica. It can still get a voting one only if the copyset is new and has no data yet.
         return not may_create_voters(self._tables, record)
 
     def count_missing_entries(self, key: CopysetKey, survivor: int) -> int | None:
@@ -109,10 +119,12 @@ class Assessor:
         if leader is None or leader.leader not in self._lost:
             return None
         servers = self._monitor.servers
+        # The lost leader's last report is still included here. An entry that any replica has applied was committed.
         applied = max(servers[holder].replicas[key].applied for holder in self._monitor.holders[key])
         if (missing := applied - servers[survivor].replicas[key].last_index) > 0:
             return missing
-        # Leaders report their logs only now and then, so that proves nothing about a replica that was not following.
+        # The leader may have committed more entries after its last report. The result is 0 only if the survivor was
+        # online and keeping up at the time of that report.
         was_down = servers[survivor].online_since > servers[leader.leader].last_seen
         return None if was_down or survivor in leader.behind else 0
 

@@ -1,7 +1,12 @@
 """Fence and repair the volumes that have data in a copyset that is being rescued.
 
+A *rescue* lets a copyset that has lost its majority continue from one replica, the *survivor*. `VolumeRescue` has three
+steps: `fence` marks the volumes, `repair_all` makes them usable again, and `accept` records that an administrator has
+accepted the possible loss of writes.
+
 The survivor may lack acknowledged writes, so no device or object server may continue with what it has cached. Each
-volume is treated as if its node had failed: it gets a new epoch, and its holder must attach it again.
+volume is treated as if its node had failed. It gets a new *epoch*, which makes the copysets reject older clients, and
+its *holder*, the node or component that may write to it, must attach it again.
 
 The survivor may also lack what the MDS has sent: allocations, the key, the list of snapshots (the *cut*), a clone or
 a rollback. To *repair* a volume is to send these again. A snapshot that the survivor had missed then has its latest
@@ -38,6 +43,7 @@ _CONCURRENT_VOLUMES = 32
 async def find_volumes(tables: Tables, copysets: Set[CopysetKey]) -> list[tuple[EntryRecord, list[CopysetKey]]]:
     """Return the volumes that have a segment in these copysets, even in a snapshot, each with the ones that it uses."""
     found = []
+    # `held` has the segments that a rollback has replaced, and that a snapshot still includes.
     async for volume in cooperatively(sorted({*tables.segments, *tables.held}) if copysets else [], 5):
         keys = [key for key in tables.copysets_with_layers(volume) if key in copysets]
         if keys and (entry := tables.entries.get(volume)) is not None:
@@ -49,21 +55,29 @@ def _with_clients_fenced(entry: EntryRecord, epoch: int) -> EntryRecord:
     """Return a volume that is still attached, with an epoch at which no existing client can open it again."""
     for node in entry.shared:
         entry = sharing.with_fenced_node(entry, node, epoch)
-    # A standby volume may no longer contain what its holder says, so no transfer may continue from that or skip it. The
-    # point is kept, because it also shows that a demotion was interrupted before it had taken its snapshots.
+    # At a standby site, the holder is a replication, and `holder.content` says what the volume contains, such as a
+    # recovery point. That may no longer be true. The nonce makes the content differ from all that the replication
+    # expects, so that no transfer continues from it or is skipped. The point is kept, because it also shows that a
+    # demotion was interrupted before it had taken its snapshots.
     if isinstance(holder := entry.holder, ReplicationHolder):
         nonce = f"{epoch:08x}"
         content = AtPoint(holder.content.point, nonce) if isinstance(holder.content, AtPoint) else Reverting(nonce)
         entry = replace(entry, holder=replace(holder, content=content))
+    # Make it look like a fresh attachment, which has not been opened for writing and began with the new epoch.
     hosts = entry.hosts if entry.shared else ()
     return replace(entry, epoch=epoch, generation=0, hosts=hosts, attach_epoch=0)
 
 
 def _was_flattened(entry: EntryRecord) -> bool:
-    """Return whether a volume has stopped depending on the one that it was cloned from, or on all its snapshots."""
+    """Return whether a volume has stopped depending on the one that it was cloned from, or on all its snapshots.
+
+    `sources` lists the (volume ID, number) of the snapshots whose data a volume shares. *Flattening* copies that data
+    into the volume and empties the list, but leaves `origin` and `last_source` set.
+    """
     if entry.origin is not None:
-        # A rollback since then has added a snapshot of its own.
+        # The volume is a clone. A rollback after the flattening adds one of the volume's own snapshots to `sources`.
         return all(volume == entry.id for volume, _sn in entry.sources)
+    # The volume is no clone, so only a rollback can have given it a source.
     return entry.last_source is not None and not entry.sources
 
 
@@ -92,10 +106,12 @@ class VolumeRescue:
         """Give the volumes of these copysets new epochs, and mark them as rescued. No copyset is contacted."""
         tables = self._context.tables
         affected = {entry.id for entry, _ in await find_volumes(tables, copysets)}
-        # A restore of the metadata also marks the volumes whose segments in these copysets may have left no trace.
+        # Include the volumes that already need a repair. A restore of the metadata marks a volume in this way if it may
+        # have had segments in these copysets that have left no trace in the records.
         async for batch in batches(sorted(affected.union(self._list_unrepaired())), _CONCURRENT_VOLUMES):
             await gather_all([self._fence_volume(volume) for volume in batch])
-        # A volume's *facts*, the copy of its records for a restore of the metadata, can be in any copyset.
+        # A volume's *facts*, the copy of its records for a restore of the metadata, are stored in its *home*
+        # copysets, which need not hold any of its data. A survivor may lack the facts, so they are sent again.
         homes = [volume for volume, home in tables.homes.items() if not copysets.isdisjoint(home.copysets)]
         async for volumes in batches(homes, _CONCURRENT_VOLUMES):
             await gather_all([self._facts.record_again(volume) for volume in volumes])
@@ -154,6 +170,7 @@ class VolumeRescue:
             if entry.status != DELETING:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
                 entry = replace(entry, fenced_epoch=entry.epoch)
+            # Send the key, the allocations, the cut, and the last clone or rollback again.
             await self._facts.send_key(entry, copysets, timeout)
             await self._announce_segments(entry, timeout)
             if entry.cut_version:
@@ -173,6 +190,8 @@ class VolumeRescue:
         # An unfinished clone or rollback creates its chunks itself.
         if (clone := entry.pending_clone) is not None:
             segments = [each for each in segments if chunk_ids.serial_of(each.first_chunk) != clone.serial]
+        # While the volume is being filled from a backup, the segments that the backup covers must be allocated as
+        # `unrestored`, so that their blocks are fetched instead of being read as zeros. The last call leaves them so.
         if (restore := entry.pending_restore) is not None:
             # The segments that a rollback has added are clones, which the restore does not fill.
             filled = find_first_segments(segments)

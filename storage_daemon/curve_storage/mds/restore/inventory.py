@@ -1,14 +1,17 @@
 """Query the copysets for what a restored metadata backup lacks: volume records, segments and file system partitions.
 
 The result has the *traces* of each volume, which are all that the copysets report about it. They include its *facts*,
-the copy of its records that a few copysets keep. A segment's chunks are spread over copysets, each of which reports its
-*part*. A segment is identified by the ID of its first chunk. `tables` has the records that were loaded from the backup.
+the copy of its records that a few copysets keep. `tables` has the records that were loaded from the backup.
+
+A *segment* is 1 GiB of a volume, and is identified by the ID of its first chunk. Its chunks are spread over copysets,
+each of which reports its *part*. When a restore gives up on an unreachable copyset, it allocates the chunks again
+elsewhere with a higher *generation*. A record of such a segment is *doubtful*, because it may name the former copyset.
 
 To save memory, the parts of a segment are dropped if the backup has a record of it that can be trusted. A later reply
 can cast doubt on that record, when some parts are already gone. The inventory is therefore taken in *passes*:
 
 1. Ask all copysets, and keep the parts of the segments that are known to be doubtful.
-2. If that has revealed further ones, discard everything else and go back to step 1.
+2. If the replies reveal more doubtful segments, keep only the list of those (`reallocated`), and go back to step 1.
 """
 
 from collections import defaultdict
@@ -115,7 +118,9 @@ async def collect(
             except CurveError as error:
                 inventory.unreached[key] = error.what
                 continue
-            # A survivor's reply may lack allocations, which must not then be taken for failed ones.
+            # A copyset that was rescued after the backup continues from one surviving replica, and may lack
+            # allocations. These must not be taken for failed ones, so the reply counts only once the leader's
+            # heartbeat has shown whether there was a rescue.
             if may_have_forgotten_rescue(context, key):
                 inventory.unreached[key] = "its leader has not sent a heartbeat"
                 continue
@@ -182,7 +187,10 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
 
 
 def _has_usable_record(tables: Tables, part: SegmentPart) -> bool:
-    """Return whether the backup has a record of a segment that names no lost copyset, whose chunks may be replaced."""
+    """Return whether the backup has a record of the part's segment, and that record names no lost copyset.
+
+    The chunks of a lost copyset may have been replaced since the record was written.
+    """
     segment = find_record(tables, part.volume, part.first_chunk)
     if segment is None:
         return False

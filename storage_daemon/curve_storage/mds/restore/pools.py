@@ -4,6 +4,10 @@ A restore asks only recorded copysets for their contents, so it would overlook t
 records those that the chunkservers report. `tables` holds the records from the backup, and `monitor` what the
 chunkservers have reported since the restore began. A copyset's key is (pool ID, copyset ID).
 
+An administrator can declare disks permanently *lost* (`tables.lost`). A copyset that has thereby lost its quorum needs
+a *rescue*, which makes one surviving replica its only voter. `tables.lost_copysets` had no survivor and were given up.
+A copyset's *epoch* is the version of its membership, and starts at 1.
+
 For example, the backup has pool 1, named "ssd". That pool was deleted later, and pool 2 was created with the same name.
 The leader of copyset (2, 1) now reports it, which has these results:
 
@@ -65,10 +69,13 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
     for pool_id, copyset_id in unrecorded(tables, monitor):
         if (report := _find_membership(tables, monitor, (pool_id, copyset_id))) is not None:
             members = tuple(sorted(report.voters))
+            # No replica of an unused copyset has had a log entry, so the copyset is still being created.
             is_new = monitor.is_unused((pool_id, copyset_id))
             copyset = CopysetRecord(
                 pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=not is_new
             )
+            # A rescue raises the epoch by a large jump. If the report shows one, the rescue may not have finished, so
+            # it is recorded as pending, and its remaining steps are repeated.
             copyset = replace(copyset, rescue=find_forgotten_rescue(report, recorded_epoch=1))
             by_pool.setdefault(pool_id, []).append(copyset)
     return by_pool

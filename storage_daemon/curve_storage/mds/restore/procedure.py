@@ -11,7 +11,8 @@
 Every step is idempotent, and a new leadership term starts again from step 1.
 
 There are two ways past a silent disk: it answers, or the administrator declares it lost. A *rescue* (see `mds.rescue`)
-runs at the same time, and makes the copysets of lost disks answer or gives them up. `losses` has the consequences.
+runs at the same time. It lets each copyset of the lost disks continue from a surviving replica, or gives it up as
+*lost* if there is none. A pool has a *gap* if a lost copyset may have had chunks that the backup lacks (see `losses`).
 
 Writers continue meanwhile. They can only use segments that the inventory lists, because nothing is allocated during a
 restore. They are fenced only if that is uncertain. A *finding* is a record that an administrator must review.
@@ -120,7 +121,10 @@ class RestoreProcedure:
         await self._apply_inventory(silent_chunkservers.find_pools_with_unknown_losses(tables, silent))
 
     async def _apply_inventory(self, silent_pools: set[int]) -> None:
-        """Store the records that follow from the inventory, and end the restore."""
+        """Store the records that follow from the inventory, and end the restore.
+
+        In `silent_pools`, the lost disks could have held a whole copyset that neither the backup nor a report shows.
+        """
         context = self._context
         self.status = "restoring the volumes"
         rescuing = set(context.tables.rescuing)
@@ -161,9 +165,13 @@ class RestoreProcedure:
             await asyncio.sleep(left + _POLL_INTERVAL)
         while True:
             await self._repeat_removals()
+            # Record the copysets that chunkservers report but that the backup lacks. An established one is recorded
+            # only once it has a leader or needs a rescue, so those that remain unrecorded are waited for below.
             async with context.topology_lock:
                 await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
             leaderless = pools.unrecorded(context.tables, context.monitor)
+            # These silent chunkservers could hold all replicas of a copyset. `latest_topology` has the IDs of the
+            # chunkservers and pools that existed when the metadata was lost, as the other disks remember them.
             silent = silent_chunkservers.find_awaited(
                 context.tables, context.monitor, *self._version_guard.latest_topology()
             )
@@ -205,6 +213,7 @@ class RestoreProcedure:
             await self._wait_for({key: cluster_inventory.unreached[key] for key in keys})
 
     async def _repeat_removals(self) -> None:
+        """Delete the pools and retire the disks that were removed after the backup, so that nothing waits for them."""
         async with self._context.topology_lock:
             await removals.repeat(self._context, *self._version_guard.latest_removals())
 
@@ -220,8 +229,9 @@ class RestoreProcedure:
     async def _finish(self, rescuing: set[CopysetKey]) -> None:
         """Store the file systems and the findings, and end the restore.
 
-        Raises Unavailable if a rescue has begun that is not in `rescuing`. Its survivor may have taken over already, so
-        the restore must run again and mark the data as rescued before that is served.
+        `rescuing` has the copysets that were being rescued when `_apply_inventory` began. Raises Unavailable if another
+        rescue has begun since. Its survivor may have taken over already, so the restore must run again and mark the
+        survivor's data as rescued before any client is served.
         """
         context = self._context
         tables = self._context.tables
@@ -233,7 +243,8 @@ class RestoreProcedure:
         await delete_in_batches(context, deletes)
         await context.state.commit_in_batches([*puts, *self._findings()])
         await self._mark_rescued_filesystems()
-        # The backup may predate a rescue, and its `history` would then make the disk caches from before that valid.
+        # Each rescue gives a file system a new random `history`, which makes nodes discard their disk caches. A backup
+        # from before a rescue has the old number, which would make those outdated caches valid again.
         if tables.lost:
             renewed = [replace(each, history=context.rng.getrandbits(63)) for each in tables.filesystems.values()]
             await context.state.commit_in_batches(renewed)
@@ -241,6 +252,7 @@ class RestoreProcedure:
         async with context.topology_lock:
             if begun := sorted(tables.rescuing - rescuing):
                 raise Unavailable(f"cannot end the restore yet: a rescue of copysets {list_copysets(begun)} has begun")
+            # The finding `data_missing` now covers whatever these lost copysets may have held.
             reported = [each for each in tables.lost_copysets.values() if each.has_unknown_contents]
             await context.state.commit_in_batches([replace(each, has_unknown_contents=False) for each in reported])
             await self._end()

@@ -1,5 +1,8 @@
 """Decide to whom the segments at one position of a volume belong. This module performs no I/O.
 
+A *segment* is a set of chunks that stores 1 GiB of a volume, and its *position* says which GiB. A *rollback* returns
+the volume to a snapshot, and gives it new segments.
+
 During a restore of the metadata, the copysets report all segments that a volume has had at a position, but not which of
 them is in use. That follows from their *serial numbers*, which increase with each allocation. The volume records the
 serial number of its last rollback (`first_serial`), and each snapshot the range of those that it includes.
@@ -84,10 +87,12 @@ class SegmentAssigner:
     def _choose_among(self, rivals: list[SegmentRecord], result: Assignment) -> None:
         """Add the records of rivals, which are given oldest first, to `result`."""
         with_data = [each for each in rivals if self._may_have_data(each)]
-        # One that no copyset reports was lost completely. An earlier restore may have put an older one in its place.
+        # `has_data` has no entry for a segment that no copyset reports, which was lost completely. Such a segment must
+        # not win against one that is known to have data, because an earlier restore may have put that older one in its
+        # place.
         if any(self._traces.has_data.get(each.first_chunk) for each in rivals):
             with_data = [each for each in with_data if each.first_chunk in self._traces.has_data]
-        # If all are empty, the newest wins.
+        # The newest with data wins, and the others with data are held. If all are empty, only the newest is kept.
         kept = with_data or [rivals[-1]]
         winner = kept[-1]
 

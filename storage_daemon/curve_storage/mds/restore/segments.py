@@ -16,6 +16,13 @@ because a rollback replaces all of them. Each index is handled on its own:
 
 A volume's *entry* is its record. Its `sn` is higher than the numbers of all its snapshots, and a segment is in no
 snapshot with a number below the segment's `born`.
+
+`losses` matters if disks were declared lost:
+
+- `trusts_absence` says that a chunk which no copyset reports does not exist. If it is false, nothing is freed for
+  being unreported, because a lost disk may have had it.
+- A pool has a *gap* if one of its copysets has no surviving replica. `gaps` names a lost copyset for each such pool.
+  The chunks of a found segment that nobody reports are assigned to that copyset, so that they count as lost data.
 """
 
 from collections import defaultdict
@@ -161,12 +168,13 @@ class SegmentLayout:
 
     def _rebuild(self, first_chunk: int) -> FoundSegment:
         """Build the record of a found segment from the parts that its copysets have reported."""
-        # All snapshots have lower numbers than the volume's `sn`, so the segment starts out in none of them.
+        # The keys of `parts` are the (pool, copyset) of the copysets that have reported chunks of the segment.
         parts = self._traces.found[first_chunk]
         pool, _ = min(parts)
         gap = self._losses.gaps.get(pool)
         lost = dict.fromkeys(range(CHUNKS_PER_SEGMENT), gap) if gap else {}
         lost |= self._find_lost_chunks(first_chunk)
+        # All snapshots have lower numbers than the volume's `sn`, so the segment starts out in none of them.
         found = found_segments.rebuild(self._entry.id, first_chunk, parts, born=self._entry.sn, lost=lost)
         return found._replace(record=self._with_birth(found.record))
 

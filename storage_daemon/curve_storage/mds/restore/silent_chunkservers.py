@@ -2,14 +2,17 @@
 
 A copyset that was added after the backup has no record, so the restore learns of it only when one of its members
 reports it. A chunkserver is *silent* until it has listed its replicas. The restore need not wait for every silent one,
-but only while they could be a quorum of some copyset. The other members may have no replica, as during a rebuild.
+but only while they could be a quorum of some copyset. A quorum is reason enough, because the other members may have no
+replica to report, as during a rebuild.
 
 For example, the copysets of a pool have three replicas in three zones. If only zone A has silent chunkservers, each
 copyset has a replica in another zone, which has been reported. If a chunkserver in zone B is silent too, the restore
 waits for all of them.
 
-A disk that was declared *lost* never reports. It counts as silent all the same unless the backup has the outcome of its
-loss, so that the restore reports what it may have held.
+A disk that an administrator has declared *lost* never reports, and the restore does not wait for it. It still counts as
+silent here, so that the restore can warn of the data that it may have held. The exception is a disk that was out of use
+when the metadata was lost, and whose loss the backup shows as dealt with (`is_loss_handled`). In a *rescue*, a copyset
+that has no quorum without the lost disks continues from one replica. A copyset with no replica left is *given up*.
 
 `tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began.
 """
@@ -45,12 +48,13 @@ def find_awaited(
         # Such a pool may have a single replica, on any chunkserver.
         awaited[UNKNOWN_POOL] = latest_chunkservers - reported
 
-    # Nothing is known about these, so they may be in any pool and zone.
+    # These chunkservers have no record with their place, so each may be in any pool and zone.
     unregistered = {each for each in latest_chunkservers if not _has_registered(tables, each)}
     recently_lost = (latest_chunkservers & tables.lost) - unregistered
     for pool in tables.pools.values():
         lost = {each for each in recently_lost if tables.chunkservers[each].place == pool.place}
         silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
+        # A quorum is all members except for the largest minority, such as 1 of 3.
         if _could_be_members(tables, silent, pool, except_for=(pool.replicas - 1) // 2):
             awaited[pool.id] = silent
     return awaited
@@ -62,8 +66,9 @@ def find_pools_with_unknown_losses(tables: Tables, lost: Mapping[int, set[int]])
     `lost` is the last result of `find_awaited`, in which all chunkservers have been declared lost.
     """
     rescued = {pool for pool, _ in tables.rescuing}
-    # All data in a pool with a rescue is reported as rescued. That covers the rare copyset that had only a quorum of
-    # its replicas, so such a pool counts only if the lost disks could be all the members of one.
+    # In a pool with a rescue, all data is already reported as possibly incomplete. That warning is enough for the rare
+    # copyset that had replicas on only a quorum of its members. A pool with a rescue is therefore returned only if the
+    # lost disks could be all the members of a copyset.
     return {
         pool
         for pool, disks in lost.items()

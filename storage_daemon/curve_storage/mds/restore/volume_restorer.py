@@ -4,8 +4,10 @@
 include its *facts*, the copy of its records that a few copysets, its *homes*, keep. The rules are in `volumes` and
 `segments`, and this module does the I/O.
 
-    gap              A copyset without a survivor may have had chunks that the backup lacks; see `losses`.
+    trusts_absence   No disk has been lost, so whatever no copyset reports does not exist; see `losses`.
+    gap              A pool has one if a copyset that has lost all replicas may have had chunks that the backup lacks.
     rescued copyset  It continues from one replica, which may lack the latest facts (`tables.rescuing`).
+    rescued volume   It may have lost data. It is reported as such, and needs a repair (`needs_repair`).
     found segment    The copysets have it, and the backup has no record of it that can be trusted (`traces.found`).
     finding          A record that an administrator must review after the restore.
     epoch            The number by which the copysets reject (*fence*) a volume's earlier writers.
@@ -86,7 +88,8 @@ class VolumeRestorer:
                 entry = replace(self._namespace.as_trashed(facts.entry, facts.path), status=DELETING)
                 facts = VolumeFacts(entry, facts.path, [], [])
             elif not trusts_absence and facts.entry.parent == TRASH_ID and facts.entry.status != DELETING:
-                # Its recovery may have been recorded on lost disks, so it gets the whole retention time again.
+                # The volume may have been recovered from the trash, and only lost disks may have recorded that. So its
+                # retention time in the trash starts again.
                 facts.entry = replace(facts.entry, deleted_ms=context.now_ms())
             restored[volume] = facts
         async for facts in cooperatively(restored.values(), 20):
@@ -154,7 +157,8 @@ class VolumeRestorer:
         stored = context.tables.entries.get(entry.id, entry)
         if not (layout.lacks_chunks or stored.needs_repair):
             return entry
-        # The mark precedes the segments, because a repeated run would trust their records.
+        # Store the mark now, before `_store_volume` stores the segments. If the run is interrupted after that, the next
+        # one trusts those segment records, and could miss that chunks are lacking.
         await context.state.commit(replace(stored, needs_repair=True))
         return self._as_rescued(entry)
 
@@ -228,8 +232,9 @@ class VolumeRestorer:
         records: list[EtcdRecord] = [entry, *facts.snapshots, *writers, self._rebuild_home(volume, traces)]
         obsolete = self._obsolete_records(volume, kept=records)
 
-        # The entry must follow the segments. The layout examines all old segment records if the stored entry lacks a
-        # rollback that the facts have. With the new entry stored, a repeated run could leave them uncorrected.
+        # Store the entry after the segments. A rollback replaces all segments, so `SegmentLayout` examines all their
+        # old records if the facts have a rollback that the stored entry lacks. If the new entry were stored first and
+        # the run interrupted, the next run would see no such difference, and could leave the old records uncorrected.
         await delete_in_batches(context, layout.deletes)
         await context.state.commit_in_batches([*layout.puts, *(each for each in records if tables.find(each) != each)])
         await delete_in_batches(context, obsolete)

@@ -7,6 +7,10 @@ copysets have reported about it, including those facts. `traces.found` has its s
 The facts take precedence over the backup, even over a later change that the backup has. Nothing can have relied on a
 change that never reached the homes, and an earlier restore of another backup may have continued without it. The
 exception is a cluster with lost disks, which may have had that change (see `latest_facts`).
+
+A volume's *entry* is its main record. Each snapshot has a number `sn`, and the entry's `sn` is higher than all of them.
+A clone's `sources` are the (volume, `sn`) of the snapshots whose data it shares. A `hidden` snapshot is invisible to
+users, and is `readable` only if the copysets still keep all its data. `volume_restorer` applies these rules in turn.
 """
 
 from collections.abc import Callable, Mapping
@@ -24,7 +28,9 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, trusts_ab
     """Return the metadata (facts) from which to restore a volume, or None if nothing is left of the volume.
 
     The copy that the copysets store is preferred. If that is lost, the metadata backup is used. If the backup lacks the
-    volume too, but its segments were found, the result has no path. See `losses` for `trusts_absence`.
+    volume too, but its segments were found, the result has no path.
+
+    `trusts_absence` means that no disk has been lost, so that whatever no copyset reports does not exist.
     """
     home = tables.homes.get(volume)
     # If the backup knows of a higher version of the facts than was found, a lost disk may have had it.
@@ -60,14 +66,18 @@ def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
 def keep_sources(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts], traces_of: Mapping[int, VolumeTraces]) -> None:
     """Give a restored clone's sources a hidden snapshot in place of each one that only lost disks have recorded.
 
-    The copysets keep the data that the clone reads. Without the record, it could never be flattened, nor its source
-    removed. A volume's `sn` exceeds the numbers of all its snapshots, so it tells a missed snapshot from a deleted one.
+    The copysets keep the data that the clone reads. Without the snapshot's record, the clone could never be flattened
+    (given its own copy of that data), and its source could never be removed.
+
+    For example, the clone reads snapshot 4, which the source's facts do not list. If those facts have the `sn` 4 and
+    the copysets report 5, the facts predate the snapshot, and it is added. If the facts have 5, it was deleted.
     """
     for volume, sn in facts.entry.sources:
         if (source := volumes.get(volume)) is None or traces_of[volume].deleted:
             continue
         if source.entry.sn <= sn < traces_of[volume].sn and all(each.sn != sn for each in source.snapshots):
-            # Its range of serial numbers is unknown, so it gets only the segments that it certainly includes.
+            # Segments get increasing serial numbers as they are allocated, and a snapshot includes a range of those.
+            # This one's range is unknown, so it ends where the ranges of the source's known snapshots end.
             first = source.entry.first_serial
             end = max([first, *(each.end_serial for each in source.snapshots)])
             missed = SnapshotRecord(volume=volume, name="", sn=sn, size=source.entry.size, hidden=True, readable=False)
@@ -79,7 +89,7 @@ def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) ->
     """Drop a restored clone's references to source snapshots that no longer exist.
 
     The recovered metadata of its source volumes may be newer than its own. `pending_clone` names the snapshot from
-    which the volume is still being cloned, and `sources` lists the (volume, `sn`) of all whose data it shares.
+    which the volume is still being cloned.
     """
 
     def find(volume: int, sn: int) -> SnapshotRecord | None:

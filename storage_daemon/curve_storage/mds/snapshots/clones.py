@@ -56,7 +56,10 @@ class CloneTarget:
         return self.encrypted in (None, entry.data_key is not None)
 
     def is_fulfilled_by(self, entry: EntryRecord, volume: int, sn: int) -> bool:
-        """Return whether an existing volume is what cloning snapshot `sn` of `volume` to this target would create."""
+        """Return whether an existing volume is what cloning snapshot `sn` of `volume` to this target would create.
+
+        A clone's `origin` records the `sn` of its request, which is 0 for a clone of the present contents.
+        """
         return (
             entry.origin is not None
             and (entry.origin.volume, entry.origin.sn, entry.owner) == (volume, sn, self.owner)
@@ -97,6 +100,7 @@ class Clones:
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
+        # This refuses while the metadata may lack segments and snapshots, because it was restored without lost disks.
         restore_findings.check_nothing_missing(self._tables, "create the clone")
         if (entry := self._find_existing(volume, sn, target)) is not None:
             await self._pending_clones.complete(entry.id, timeout)
@@ -111,6 +115,7 @@ class Clones:
                 entry = self._find_existing(volume, sn, target) or await self._add(volume, sn, target, flushed, timeout)
             await self._pending_clones.complete(entry.id, timeout)
         finally:
+            # `_admit` has reserved the clone's space on each disk, for the time until its segments exist.
             self._pending_clones.reserved_bytes.pop(target.path, None)
         return self._namespace.find_volume("", entry.id)
 

@@ -36,8 +36,7 @@ class SnapshotLimits:
         """Raise SnapshotSpaceFull if a volume's snapshots hold too much for another one to be taken.
 
         This also frees space. Once the volume holds half of its limit, its tenant's clones in the trash are purged if
-        they keep its deleted snapshots. If it is at the limit because of its deleted sources, it is flattened, so that
-        a later request succeeds. That includes the deleted snapshots to which it was rolled back, as by a failover.
+        they keep its deleted snapshots. A volume at the limit is flattened if that can make a later request succeed.
         """
         # A volume whose snapshot number is 0 has never had a snapshot and is no clone, so it holds nothing.
         if entry.sn:
@@ -52,6 +51,8 @@ class SnapshotLimits:
         # Purged space returns only in the background, so this begins before the limit is reached.
         if 2 * held >= limit:
             self._purge_trashed_clones(entry)
+        # Flattening helps in two cases. Either the volume is at the limit only because of its deleted sources, or it
+        # shares data with its own deleted snapshots, to which it was rolled back, for example by a failover.
         if limit <= held and (own < limit or self._is_all_hidden_before_rollback(entry)):
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
@@ -65,6 +66,8 @@ class SnapshotLimits:
 
         Flattening then frees those segments. Otherwise it would only store their data a second time.
         """
+        # `tables.held` has the segments that rollbacks have replaced. `died` is the volume's snapshot number (`sn`) at
+        # that rollback, so a snapshot with a lower number was taken before it.
         last_rollback = max((each.died for each in self._tables.held.get(entry.id, {}).values()), default=0)
         older = [each for each in self._tables.snapshots_of(entry.id) if each.sn < last_rollback]
         return bool(older) and all(each.hidden for each in older)
@@ -118,6 +121,8 @@ class SnapshotLimits:
             if all(account is not None and account.need is not Need.IN_USE for account in accounts):
                 # A clone's data is freed only if its own deleted clones are purged with it.
                 together = {each for clone in clones for each in ledger.purged_with(clone.id)}
+                # A rescue from lost disks may have lost a clone's recovery from the trash. Such a clone is not purged
+                # until an administrator has accepted the rescue (`awaits_acceptance`).
                 if ledger.tenants_of(together) == {tenant} and not ledger.awaits_acceptance(together):
                     chosen |= together
         self._space.purge_early(sorted(chosen))

@@ -10,6 +10,9 @@ has carried it out. Every step can be repeated, which a background task does aft
 `sn` is a snapshot number. A volume's own `sn` is the number that its writes carry, and is above those of all its
 snapshots. A segment belongs to the snapshots from the number at which it was `born` until the one at which it `died`.
 A *cut* is the versioned message that tells the copysets a volume's `sn` and its list of snapshots.
+
+A copyset is *rescued* if it continues from a minority of its replicas, and *lost* if it has none left. A lost one gets
+an empty *successor*. When an administrator *accepts* a volume's loss, its segments name the successor instead.
 """
 
 from collections import Counter, defaultdict
@@ -137,7 +140,8 @@ class PendingClones:
                 await self._caller.request_all(MessageType.CLONE, {key: request}, timeout)
 
         async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
-            # If only the source's loss has been accepted, it is in a successor where the clone must get no chunks.
+            # Use the copysets that the clone's own segments name. If the source's loss has been accepted but not the
+            # clone's, the source's segments name a successor, in which the clone must get no chunks.
             placed = (replace(sources[each], copysets=present[each].copysets) for each in indices if each in present)
             requests = _clone_requests(entry.id, done, placed)
             await gather_all([send(key, each) for key, each in requests.items() if key in self._tables.rescuing])
@@ -160,6 +164,7 @@ class PendingClones:
         timeout: float,
     ) -> None:
         """Create the chunks of the new `segments`: as clones where the snapshot has `sources`, and otherwise empty."""
+        # This refuses the requests while a rescued copyset may still lack the source's snapshots.
         check = require_repaired(self._tables, pending.volume)
         async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
             requests = _clone_requests(volume, pending, (sources[index] for index in indices))

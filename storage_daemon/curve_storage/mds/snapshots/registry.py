@@ -7,6 +7,9 @@ A *cut* is the message that tells the copysets a volume's list of snapshots. The
 from it. Raising the volume's `cut_version` makes a background task, the *cleaner*, send it.
 
 The *facts* are the copy of a volume's records in the copysets, from which a restore of the metadata rebuilds them.
+
+A volume's *holder* is the only node or component that may write to it. A replication copies volumes to a standby site,
+where it is their holder. Its snapshots at both sites are called *points*, and have the label POINT_LABEL.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -95,6 +98,7 @@ class Snapshots:
     ) -> list[SnapshotRecord]:
         """Return the snapshots that match all given criteria, by volume and number."""
         if volumes is None and (name or group):
+            # This index has each snapshot under both its name and the name of its group.
             volumes = sorted({volume for volume, _ in self._tables.snapshots_named.get(name or group, ())})
         return [
             each
@@ -143,7 +147,7 @@ class Snapshots:
             return existing
         labels = labels or {}
         if holder:
-            # A replication caches no writes.
+            # A replication caches no writes, and no limit applies to it, so only the first step of `prepare` is needed.
             flushed = [True] * len(volumes)
             await gather_all([self._restores.allocate_all(each, timeout) for each in volumes])
         else:
@@ -235,6 +239,7 @@ class Snapshots:
         Return whether no earlier write can still be in a cache. The snapshot is taken either way, and records this as
         `flushed`.
         """
+        # A volume that is being restored from a backup may lack segments, and a snapshot includes only existing ones.
         await self._restores.allocate_all(volume, self._context.config.fence_timeout)
         entry = self._check_ready(volume)
         if not self._is_exempt(volume, labels, for_backup=for_backup):
@@ -272,6 +277,7 @@ class Snapshots:
         # A volume belongs to at most one replication, which keeps only a few points.
         if standby.POINT_LABEL in labels:
             return True
+        # A backup is exempt only while few of the volume's snapshots belong to other unfinished backups.
         return for_backup and snapshot_space.is_backup_exempt(each.labels for each in self.select([volume]))
 
     def _check_count(self, volume: int) -> None:

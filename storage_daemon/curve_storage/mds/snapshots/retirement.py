@@ -94,6 +94,8 @@ class SegmentRetirement:
             await self._context.state.commit(*(held.segment.as_freed() for held in unused), delete=unused)
 
     async def _retire(self, volume: int, segments: Iterable[SegmentRecord]) -> None:
+        # After a rescue, a copyset's surviving replica may lack snapshots and clones, and would discard their data too.
+        # This check, which runs before every attempt, refuses the request until the MDS has sent those again.
         check = require_repaired(self._tables, volume)
         async for batch in batches(segments, SEGMENTS_PER_ROUND):
             chunks = await chunks_by_copyset(batch)

@@ -2,6 +2,9 @@
 
 A rollback makes the volume a clone of its own snapshot. It takes effect when `EntryRecord.pending_clone` is committed,
 and `pending_clones` then replaces the volume's segments.
+
+An *entry* is the record of a volume, and `sn` is the number of a snapshot. A client that repeats a request sends the
+same `request_id`, so that the volume is not rolled back a second time. The retry only completes the first rollback.
 """
 
 from msgspec.structs import replace
@@ -54,6 +57,7 @@ class Rollbacks:
             FailedPrecondition: The volume holds the objects of a file system.
             Unavailable: A copyset did not answer in time. The rollback may be completed in the background.
         """
+        # A restore of the metadata that had to do without lost disks may have missed segments and snapshots.
         restore_findings.check_nothing_missing(self._tables, "roll back the volume")
         async with self._context.locks.hold(volume):
             is_retry = bool(request_id) and request_id == self._find_volume(volume).rollback_id
@@ -61,6 +65,7 @@ class Rollbacks:
                 entry = self._namespace.find_complete_volume(volume)
                 snapshot = self._snapshots.find(path="", entry_id=volume, sn=sn)
                 self._check_may_roll_back(entry, holder)
+                # Refuse a snapshot that has chunks in a copyset without any surviving replica.
                 check_not_lost(self._tables, self._tables.segments_at(volume, sn), volume, "roll back the volume")
                 await self._commit(entry, snapshot, request_id)
         await self._pending_clones.complete(volume, timeout)

@@ -31,10 +31,14 @@ from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import LayerStatus, VolumeRequest, VolumeUsage
 
 INTERVAL_SECONDS = 3.0
+"""Seconds between calls of `SpaceMeter.run_once`. Most of them measure nothing, and only update the reserve."""
 _MEASURE_EVERY_SECONDS = 30.0
 _BYTES_PER_DISK_AND_INTERVAL = TiB
 _BYTES_PER_INTERVAL = 64 * TiB
-"""With more allocated on one disk or in the cluster, the interval grows so that the share of CPU time does not."""
+"""Above these allocated bytes on one disk or in the cluster, the time between measurements grows in proportion.
+
+This limits the share of CPU time that measuring takes.
+"""
 _GROWTH = 0.02
 """All volumes are measured early once this fraction of a disk has been filled since the last measurement."""
 _TIMEOUT_SECONDS = 2.0
@@ -93,6 +97,7 @@ class SpaceMeter:
         """
         context = self._context
         now = context.clock.monotonic()
+        # The capacity and the used bytes of each disk.
         disks = {
             disk: context.disk_usage(context.tables.processes_of(disk))
             for pool in self._pools.block_pools()
@@ -106,6 +111,7 @@ class SpaceMeter:
                 self._last_measurement = now
         fractions = {disk: used / size for disk, (size, used) in disks.items() if size}
         self.reserve = compute_reserve(context, self._pools, self._space, fractions)
+        # The volumes at risk are those that would be blocked if every disk were a little fuller.
         soon = {disk: fraction + WARNING_MARGIN for disk, fraction in fractions.items()}
         self.volumes_at_risk = compute_reserve(context, self._pools, self._space, soon).volumes
 
@@ -166,7 +172,8 @@ class SpaceMeter:
                 if entry is not None and not (silent and silent.intersection(tables.segments_of(volume).copysets())):
                     ledger.record(entry, totals[volume])
             ledger.refresh()
-        # A snapshot number that the MDS has not announced may have been made up by a writer.
+        # Each write carries its volume's snapshot number, and a new number makes the copyset take a provisional
+        # snapshot. If the MDS has not announced that number, the writer may have made it up. The snapshot must then go.
         for volume in [volume for volume, usage in totals.items() if usage.unannounced_sn]:
             await forged_snapshots.remove(self._context, volume, totals[volume])
         return not silent

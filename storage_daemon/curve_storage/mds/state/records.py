@@ -14,7 +14,9 @@ version are preserved when a record is rewritten. Data that must stop an older v
 table.
 
 Many fields exist only for a *restore*, which rebuilds these records from a backup of etcd and from what the copysets
-hold. The *instant restore* of one volume from its backup (`PendingRestore`) is unrelated.
+hold. The *instant restore* of one volume from its backup (`PendingRestore`) is unrelated. So is a *rescue*, in
+which an administrator declares disks lost, and their copysets continue from a minority of replicas. The surviving
+replica may lack acknowledged writes, so the administrator must later *accept* the rescue of each volume.
 """
 
 import struct
@@ -71,6 +73,8 @@ class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 # ---- Volumes and snapshots
+#
+# A volume is allocated in *segments* of 1 GiB. A segment consists of *chunks* of 16 MiB, each stored by one copyset.
 #
 # Every write carries its volume's *snapshot number*, `sn`. Snapshot s consists of the writes with numbers up to s, so
 # taking it raises the volume's number above s. The copysets learn the number and the list of snapshots from a versioned

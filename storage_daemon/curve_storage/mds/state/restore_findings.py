@@ -1,7 +1,10 @@
 """The findings of a restore: messages about what an administrator must review.
 
-A restore loads a metadata backup, and recovers newer changes from the copysets. *Facts* are the copy of a
-volume's records that its copysets keep.
+A *restore* loads a backup of the MDS's metadata, and recovers newer changes from the copysets. A file system that was
+created after the backup gets only a finding, and no record until an administrator *adopts* it.
+
+In a *rescue*, an administrator declares disks lost (`tables.lost`). A copyset that has no quorum without them continues
+from one replica, the *survivor*, which may lack the last writes.
 
 These findings are records in etcd, unlike those of `curve doctor`. The cluster is degraded until each is accepted with
 `curve metadata accept`.
@@ -30,6 +33,7 @@ def may_have_been_rescued(tables: Tables, finding: FindingRecord) -> bool:
     # A survivor may have missed a whole partition, so the file system may have used any copyset of its pool.
     pools = {pool for pool, _ in finding.partitions}
     copysets = (tables.copysets[key] for pool in pools for key in tables.pool_copysets.get(pool, ()))
+    # `rescue` is set during a rescue. A finished one shows in the membership's epoch, which it raised by EPOCH_JUMP.
     return bool(tables.lost) and any(each.rescue or each.epoch > EPOCH_JUMP for each in copysets)
 
 

@@ -2,6 +2,11 @@
 
 An *entry* is the record of a volume or a directory. A volume is *deleted* while it is in the trash, and has the status
 DELETING once it has been deleted permanently. A *hidden* snapshot exists only for the volumes that share its data.
+
+A *segment* is an allocated GiB of a volume. Its record names the copyset of each of its 64 *chunks*. A copyset's key is
+its pool's ID and its own. A *chunkserver* here is one process of a chunkserver or metaserver. Several processes can
+serve one *disk*, whose ID is that of the first. A *restore* is one of this metadata from a backup. In a *rescue*, a
+copyset continues from the replicas that are left after disks were declared lost.
 """
 
 from collections import Counter as Tally

@@ -5,6 +5,10 @@ A heartbeat normally lists only the replicas that have changed. A *full* one lis
 A *mark* is a version of the MDS's metadata. Each reply carries the current one, which the chunkserver stores on its
 disk and sends back. A mark that is newer than the metadata shows that etcd has lost changes. A chunkserver whose mark
 fits is a *witness*, and a new MDS leader needs some before it serves volumes (see `metadata_version`).
+
+In a *rescue*, an administrator declares disks permanently *lost*, and their copysets continue without them. Replies
+tell every chunkserver which disks are lost, and its heartbeats repeat that list. `context.monitor` holds the reports in
+memory.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -97,12 +101,13 @@ class HeartbeatHandler:
         """
         context = self._context
         if chunkserver in context.tables.lost:
-            # Its reports are from a history that the cluster has left behind.
+            # Its copysets have continued without it, so ignore its reports and tell it that it is lost.
             return HeartbeatResult(retired=True, lost=[chunkserver])
         record = self._check_sender(chunkserver, secret, address=address, beat=beat, mark=mark)
         keys = [key for key, _ in replicas]
         now = context.clock.monotonic()
         if beat.now_ms:
+            # The sender's wall clock is one vote on the cluster time.
             context.clock.record_sample(record.server, beat.now_ms / 1000, self._count_servers)
         state = context.monitor.on_heartbeat(chunkserver, beat, now, context.clock.wall())
         if beat.disk is DiskState.ERROR:
@@ -123,9 +128,10 @@ class HeartbeatHandler:
             kept_ms=beat.kept_ms,
         )
         await self._admin_states.record_disk_failure(chunkserver, beat)
-        # Metadata from a backup can predate a rescue, which the other disks remember.
+        # The sender knows of lost disks that the MDS does not, if the metadata is from a backup before the rescue.
         if forgotten := beat.lost - context.tables.lost:
             await self._rescue.declare_lost(forgotten)
+        # Record in etcd the membership changes that the replicas have reported.
         await memberships.store_reported(context, chunkserver, keys)
         reply = HeartbeatResult(
             want_full=not state.has_full_report,

@@ -10,7 +10,12 @@ committed. Replacing member 3 with member 4 gives these reports, if the record h
     1, 2, 4, not yet committed   8      RUNNING  no
     1, 2, 4, committed           8      DONE     yes
 
-The record also says whether a new copyset is *established*, which `new_copysets` decides.
+The record also says whether a new copyset is *established*: its replicas exist, and it may get data (see
+`new_copysets`).
+
+A *rescue* makes one surviving replica the only voter after disks have been declared lost. It raises the epoch by
+EPOCH_JUMP (1000), and `record.rescue` is set until its volumes have been repaired. Metadata that was restored from an
+older backup has *forgotten* the rescue. If the record has epoch 7 and a leader reports 1008, the jump reveals it.
 """
 
 import msgspec
@@ -54,9 +59,11 @@ def _updated_record(context: MdsContext, chunkserver: int, key: CopysetKey) -> C
 def find_forgotten_rescue(report: LeaderReport | ReplicaReport, recorded_epoch: int) -> PendingRescue | None:
     """Return the rescue that a copyset has had since `recorded_epoch`, which means that the metadata predates it.
 
-    It may not have finished, so its remaining steps must be repeated. Until then, the copyset may lack allocations.
+    The rescue may not have finished, so its remaining steps must be repeated. Until then, the copyset may not know all
+    the chunks that were allocated in it. `survivor` and `epoch` are 0 in the result, as the survivor leads already.
     """
-    # The jump may have started below `recorded_epoch`, if the survivor and the metadata of that time were both behind.
+    # Half a jump suffices, because the jump may have started below `recorded_epoch`. That happens if the survivor and
+    # the metadata of that time were both behind.
     if report.epoch >= recorded_epoch + EPOCH_JUMP // 2:
         return PendingRescue(survivor=0, epoch=0, term=report.term)
     return None
@@ -65,7 +72,7 @@ def find_forgotten_rescue(report: LeaderReport | ReplicaReport, recorded_epoch: 
 def may_have_forgotten_rescue(context: MdsContext, key: CopysetKey) -> bool:
     """Return whether a copyset's record may lack a rescue, because its leader's report has not been stored yet."""
     record = context.tables.copysets.get(key)
-    # This cannot depend on `tables.lost`, because that leader may be the only disk that remembers the loss.
+    # Check even if the metadata lists no lost disk (`tables.lost`). Only the copyset's leader may remember the loss.
     if record is None or record.rescue is not None:
         return False
     report = context.monitor.leaders.get(key)

@@ -1,14 +1,18 @@
 """Issue the version numbers (*stamps*) of the MDS metadata during one leadership term.
 
-Chunkservers store the newest stamp in a *mark*, by which `metadata_version` detects that etcd has lost changes. The
-stamp rises on three occasions:
+Each chunkserver stores the newest stamp on its disk in a *mark*, and reports that in its heartbeats. By the marks,
+`metadata_version` detects that etcd has lost changes. It also calls `advance` periodically, which raises the stamp on
+three occasions:
 
-    The term begins.                      By 1, and the term is added to the history in the cluster record.
+    The term begins.                      By 1, and the term is added to `ClusterRecord.terms`.
     The metadata has changed.             By 1, at most every STAMP_INTERVAL.
     Most chunkservers have accepted it.   By STAMP_JUMP, once in each term.
 
-The jump *settles* the metadata: any other history is abandoned. Marks up to `ClusterRecord.settled` are no longer
-checked, so a chunkserver that returns with a mark from such a history is accepted again.
+A *history* is a sequence of terms with their stamps. If etcd is set back from stamp 120 to 100, the stamps 101 to 120
+belong to a lost history, and a chunkserver that reports one of them makes the MDS refuse to serve. But all chunkservers
+that saw them may be down. Once most have accepted the present history, the jump therefore *settles* the metadata, which
+abandons all other histories. Marks up to `ClusterRecord.settled` are no longer checked, so those chunkservers can
+return.
 """
 
 import msgspec
@@ -83,11 +87,11 @@ class StampIssuer:
         """
         if not self._confirmation.is_confirmed:
             return False
-        age = self._context.clock.monotonic() - self._context.monitor.started
+        term_age = self._context.clock.monotonic() - self._context.monitor.started
         # A witness is a chunkserver that has presented a matching mark in this term.
         witnesses, known = self._confirmation.count()
         has_majority = 2 * witnesses > known
-        return has_majority and age >= self._context.config.heartbeat.offline_after
+        return has_majority and term_age >= self._context.config.heartbeat.offline_after
 
     async def _settle(self, highest_reported: int) -> None:
         """Declare this metadata authoritative, by raising its version above any that lost metadata may have reached.
@@ -106,7 +110,8 @@ class StampIssuer:
     def mark(self) -> MetadataMark:
         """Return the current metadata version, for chunkservers to store on their disks.
 
-        It is already durable in etcd.
+        The version is already durable in etcd. It consists of the cluster ID, the term's ID and the stamp. The mark
+        also has bitmaps of the IDs of the chunkservers and pools that exist, and of those that were removed on purpose.
 
         The result is empty until enough chunkservers have confirmed that the metadata is up to date. If they stored a
         version of metadata that is rejected a moment later, it would make the newest metadata look outdated.

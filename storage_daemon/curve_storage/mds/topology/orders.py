@@ -5,7 +5,7 @@ until a report shows that they have taken effect.
 
 An *operation* is a membership change or leader transfer that a scheduler has started. An *epoch* is that of a copyset's
 membership, which starts at 1 and increases with every completed change. `monitor.holders` lists the chunkservers
-that report each copyset. `new_copysets` explains when a replica may be created as a voter.
+that report each copyset. A *lost* copyset is one that was given up because no replica had survived.
 """
 
 from collections.abc import Callable, Iterator
@@ -109,6 +109,7 @@ class OrderPlanner:
             return
         for key in sorted(assigned - reported.keys()):
             record = context.tables.copysets[key]
+            # Only a new copyset gets empty voters, and never during a restore of the metadata.
             if new_copysets.may_create_voters(context.tables, record):
                 yield Order(OrderKind.CREATE, key, record.epoch, members=record.members)
         for key in reported.keys() - assigned:
@@ -139,8 +140,10 @@ class OrderPlanner:
     def _is_remnant(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> bool:
         """Return whether a replica belongs to a lost copyset, and is corrupt, empty or was never completed.
 
-        An intact one of which the MDS had not known is the last copy of its data, and is never deleted.
+        An intact replica may still turn up after its copyset was given up. It is the last copy of the data, and is
+        never deleted.
         """
+        # `outgoing` are the old voters during a membership change. A replica that is no voter was still catching up.
         is_voter = chunkserver in replica.voters or chunkserver in replica.outgoing
         return key in self._context.tables.lost_copysets and (replica.corrupt or replica.is_unused or not is_voter)
 

@@ -149,7 +149,8 @@ class TopologyRegistry:
     def _find_lost(self, registration: Registration) -> ChunkServerRecord | None:
         """Return the record of a registering disk if it was declared lost. The reply then tells it so."""
         tables = self._context.tables
-        # The record of a disk that restored metadata had never known has only its ID.
+        # A disk that is missing from a restored backup can be declared lost by its ID. Its record then lacks the real
+        # UUID, so fall back to the ID on the disk, provided that the disk is ours.
         is_ours = tables.cluster is not None and registration.mark.cluster == tables.cluster.cluster_id
         number = tables.by_uuid.get(registration.uuid, registration.id if is_ours else 0)
         return tables.chunkservers[number] if number in tables.lost else None
@@ -161,8 +162,8 @@ class TopologyRegistry:
             self._check_may_rejoin(registration)
         self._check_etcd_not_wiped()
         record = await self._create_record(registration)
-        # A new leader serves only after the marks of enough disks have shown that its metadata is not outdated. The
-        # mark of a disk whose record a restore has lost counts for that. A new disk's mark would prove nothing.
+        # A new leader serves only after the marks of enough disks have *confirmed* that its metadata is not outdated.
+        # A new disk has seen no metadata, so it does not count. A disk that rejoins after a restore does.
         if not guard.predates_restore(registration.mark):
             guard.exclude_from_confirmation(record.id)
         return record
@@ -236,6 +237,7 @@ class TopologyRegistry:
         if registration.first_process_id not in tables.chunkservers:
             raise Unavailable("the first process of this disk has not registered yet", where=registration.address)
         first = self.authenticate(registration.first_process_id, registration.first_process_secret)
+        # `place` is the pair of the pool's kind and its name. The named process must itself be the first of its disk.
         if first.admin == RETIRED or first.first_process_id or first.place != record.place:
             raise FailedPrecondition(
                 f"cannot add a process to chunkserver {first.disk_id}: it is retired, or not in pool {record.pool}",
@@ -375,7 +377,11 @@ def with_state_of_disk(record: ChunkServerRecord, source: ChunkServerRecord) -> 
 
 
 def check_separate_disks(record: ChunkServerRecord, *, replicas: int, zones: int) -> None:
-    """Raise FailedPrecondition if a pool could place two replicas of a copyset on the processes of this one's disk."""
+    """Raise FailedPrecondition if a pool could place two replicas of a copyset on the processes of `record`'s disk.
+
+    Only their common zone keeps the replicas apart, so the pool must require a different zone for each replica. A
+    *local* pool, whose disks are all on one machine, never allows several processes.
+    """
     if record.first_process_id and record.admin != RETIRED and (zones < replicas or record.is_local):
         raise FailedPrecondition(
             f"chunkserver {record.disk_id} cannot have several processes in pool {record.pool}: that needs a pool that "

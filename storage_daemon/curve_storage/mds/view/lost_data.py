@@ -2,6 +2,10 @@
 
 A copyset is *lost* if all its replicas were on disks that an administrator has declared lost. There is no separate
 record of what it held: data is lost for as long as a segment or a metadata partition names such a copyset.
+
+A *segment* is an allocated range of a volume, and its record names the copyset of each of its chunks. A volume has
+*present* segments (`tables.segments`), and *held* ones (`tables.held`), which only its snapshots still include.
+`sn` is the number of a snapshot, and is higher for later ones.
 """
 
 from collections.abc import Iterable, Set
@@ -35,6 +39,7 @@ def find_volume_losses(tables: Tables, copysets: Set[CopysetKey]) -> list[Volume
     """Return the volumes with data in these copysets. A deleted volume counts only for the sake of its snapshots."""
     losses = []
     for volume in sorted(tables.segments.keys() | tables.held.keys()) if copysets else ():
+        # `copysets_with_layers` returns the copysets of all present and held segments.
         if volume in tables.entries and not copysets.isdisjoint(tables.copysets_with_layers(volume)):
             loss = _measure(tables, tables.entries[volume], copysets)
             if loss.size or loss.snapshots:
@@ -53,6 +58,7 @@ def _measure(tables: Tables, entry: EntryRecord, copysets: Set[CopysetKey]) -> V
     def lacks_data(sn: int) -> bool:
         return (first_affected_sn is not None and sn >= first_affected_sn) or any(each.belongs_to(sn) for each in held)
 
+    # A hidden snapshot has been deleted by the user, and is kept only for its clones.
     snapshots = tuple(each.name for each in tables.snapshots_of(entry.id) if not each.hidden and lacks_data(each.sn))
     chunks = sum(count for key, count in segments.count_chunks().items() if key in copysets)
     return VolumeLoss(entry, 0 if entry.is_deleted else min(entry.size, chunks * CHUNK_SIZE), snapshots)

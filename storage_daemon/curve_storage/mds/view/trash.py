@@ -5,6 +5,10 @@ requests of other tenants cannot purge. To *purge* a volume is to delete it perm
 
 The `ledger` has an *account* for each volume. `charged` is the pool's space that counts as taken by it, which for a
 deleted volume is only what it stores. `reclaimable` is the part of that which purging the trash would free.
+
+A volume *awaits acceptance* after a rescue of its copysets, until an administrator accepts the possible loss of writes.
+It is not purged automatically during that time. A *segment* is 1 GiB of a volume for which chunks have been allocated,
+whether or not they store any data.
 """
 
 from collections import Counter
@@ -69,6 +73,7 @@ def choose_to_purge(
     items = _list_reclaimable(ledger, pool)
     share = trash_share(capacity, len({each for item in items for each in item.tenants}))
     oldest_first = _unprotected(items, share, tenant)[::-1]
+    # An item is the requester's own only if purging it deletes no volume of another tenant.
     own = [item for item in oldest_first if item.tenants <= {tenant}]
     foreign = [item for item in oldest_first if not item.tenants <= {tenant}]
 
@@ -115,7 +120,10 @@ def _unprotected(newest_first: list[_Reclaimable], share: int, requester: str) -
 
 
 class _TrashedVolume(NamedTuple):
-    """A volume in the trash. The emptiest sorts first, and among equals the one that was deleted first."""
+    """A volume in the trash. The emptiest sorts first, and among equals the one that was deleted first.
+
+    `fullness` is the bytes that it is charged, divided by the size of its segments.
+    """
 
     fullness: float
     deleted_ms: int

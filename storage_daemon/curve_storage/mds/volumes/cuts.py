@@ -5,6 +5,8 @@ volume's record, `cut_version` rises with each change of the cut, and `sent_cut_
 copysets are known to have.
 
 The *facts* of a volume are a copy of its metadata in the copysets, from which a restore of the metadata recovers it.
+In a *rescue*, a copyset that has lost its quorum continues from one replica, the *survivor*, which may have missed
+snapshots and clones. The MDS then *repairs* the affected volumes by sending those again.
 """
 
 from collections.abc import Iterable
@@ -57,8 +59,9 @@ class Cuts:
         The caller must hold the volume's lock.
         """
         tables = self._context.tables
-        # `readable` means that the copysets must keep all the snapshot's data, whether or not users still see it. The
-        # survivor of a rescue needs any other snapshot too, until it has the clones that it may have missed.
+        # `readable` means that the copysets must keep all the snapshot's data, whether or not users still see it. Any
+        # other snapshot stays listed while one of its clones `needs_repair`: the survivor of a rescue may have missed
+        # the creation of that clone, and needs the snapshot to create it again.
         live = [
             each.sn
             for each in tables.snapshots_of(entry.id)
@@ -80,7 +83,8 @@ class Cuts:
         `FactRecorder`. For a snapshot of a group of volumes, `hold_ms` makes the copysets delay their replies to the
         volume's writes for that long, or until `release`. `check` is called before every attempt.
         """
-        # The cut would delete a snapshot that only lost disks and a newer backup of the metadata have recorded.
+        # If the metadata was restored without some lost disks, it may lack snapshots that the copysets still have. The
+        # cut would not list those, and would thereby delete them.
         restore_findings.check_nothing_missing(self._context.tables, "change the snapshots of a volume")
         requests = {
             key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
@@ -106,7 +110,8 @@ class Cuts:
             cut = self.current(entry)
         # The lock is not held while waiting, so that an unreachable copyset does not block the volume's sessions.
         await self._facts.record(volume, timeout)
-        # These are all the copysets that hold a segment of the volume or of one of its snapshots.
+        # These are all the copysets that hold a segment of the volume or of one of its snapshots. `require_repaired`
+        # refuses each attempt while the volume is waiting for its repair after a rescue.
         await self.send(cut, tables.copysets_with_layers(volume), timeout, check=require_repaired(tables, volume))
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)

@@ -1,7 +1,11 @@
 """Choose the copysets that keep a copy of a volume's records, and delete that copy from them.
 
-The copy is called the volume's *facts*, and the copysets its *homes*. A volume has two homes, and gets a further one if
-neither answers. Its `HomeRecord` lists every copyset that may have a version of its facts.
+The copy is called the volume's *facts*, and the copysets its *homes*. If etcd loses data, a restore of the metadata
+rebuilds the volume from the highest version of its facts that any copyset has. The module `facts` sends each new
+version to the copysets that `choose` returns.
+
+A volume has two homes, and gets further ones if neither answers. Its `HomeRecord`, in `tables.homes`, lists every
+copyset that may have a version of its facts. `entry` is always the volume's own record.
 """
 
 from collections.abc import Collection
@@ -18,7 +22,7 @@ from curve_storage.mds.view.open_pools import OpenPools
 
 COPIES = 2
 _MAX_HOMES = 8
-"""The number of homes from which a volume gets no further ones, even if none of them answers."""
+"""A volume with this many homes gets no further ones, even if none of them answers."""
 _CANDIDATES = 64
 """The maximum number of copysets that are examined when choosing where to store a copy of a volume's records."""
 
@@ -41,8 +45,9 @@ class FactHomes:
         """
         usable = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
         if entry.id in self._tables.homes and restore_findings.may_miss_data(self._tables):
-            # A lost home may have had newer facts, which a newer backup of the metadata can still bring back. Facts
-            # that are sent now would supersede them.
+            # The metadata was restored while disks were lost, and no administrator has accepted the loss yet. A lost
+            # home may have had newer facts, which a newer backup of the metadata can still bring back. Facts that are
+            # sent now would supersede them, so send only if no home is missing.
             return usable if self._are_all_homes_available(entry.id, homes) else []
         needs_new_home = not usable or len(homes) < COPIES
         if needs_new_home and len(homes) < _MAX_HOMES:

@@ -8,7 +8,9 @@ The facts are recorded after the change in etcd, but before anything relies on i
 a copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which
 the MDS could have crashed, and a restore continues from there.
 
-A restore may miss facts that were on lost disks. Until that is accepted, a newer backup can bring them back.
+If disks were lost, a restore may miss a volume whose homes were all on them. `restore_findings.may_miss_data` is then
+true until an administrator accepts the loss. A restore from a newer backup could still bring that volume back, so the
+facts of removed volumes are not deleted in the background meanwhile.
 """
 
 import asyncio
@@ -198,7 +200,7 @@ class FactRecorder:
         return any(each in tables.entries and tables.entries[each].directory for each in tables.changed_facts)
 
     def _count_home_changes(self) -> tuple[int, int]:
-        """Return numbers that change when a pool is deleted, and when a copyset is lost or gets its successor."""
+        """Return numbers that change when a pool is deleted, and when a copyset is lost or a new one replaces it."""
         lost = self._tables.lost_copysets.values()
         return len(self._tables.deleted_pools), len(lost) + sum(bool(each.successor) for each in lost)
 
@@ -284,9 +286,9 @@ class FactRecorder:
     async def removal(self, volume: int, timeout: float) -> AsyncIterator[None]:
         """Delete the copies of a volume's metadata from the copysets, and block new ones while the caller deletes it.
 
-        A copyset that is unavailable may be lost, so its copy is left for `run_once` to delete. Until then, the other
-        copysets that were told to delete the volume keep it marked as deleted, so that a restore does not bring it back
-        from that copy.
+        An unavailable home may never return, so it is not waited for, and `run_once` deletes its copy later. A restore
+        does not bring the volume back from that copy, because the copysets that were told of the deletion keep the
+        volume marked as deleted.
         """
         async with self._locks.hold(volume):
             is_done = await self._homes.delete_facts(volume, timeout)

@@ -1,7 +1,9 @@
 """Accept that a volume has lost data: replace its chunks in lost copysets with empty ones, which read as zeros.
 
-The new chunks keep their IDs, and are allocated in the *successors* of the lost copysets (see
-`topology.lost_copysets`). A segment is stored only after that, so an interrupted request can be repeated.
+A copyset is *lost* if none of its replicas has survived. The MDS then adds an empty copyset with a new ID, its
+*successor*. A *segment* is the record that says which copyset has each chunk of a range of the volume. The new chunks
+keep their IDs. They are first allocated in the successors, and the changed segments are stored in etcd only afterwards,
+so an interrupted request can be repeated.
 
 The volume's snapshots share its chunks, and get the zeros too. That includes its *held* segments, which a rollback has
 replaced and which are kept for snapshots. A clone has its own chunks, and its loss is accepted separately.
@@ -51,6 +53,7 @@ class LossAcceptance:
             # A label tells users which ranges were replaced with zeros, now or earlier.
             earlier_zeros = LostRanges.parse(entry.labels.get(LOST_LABEL, ""))
             zeros = earlier_zeros | LostRanges.of(list_lost_ranges(tables, present))
+            # Point the segments at the successors, so far only in memory.
             present = [with_successors(tables, each) for each in present]
             held = [replace(each, segment=with_successors(tables, each.segment)) for each in held]
             # A held segment is *retired* once its copysets have discarded the data that no snapshot includes.
@@ -67,6 +70,7 @@ class LossAcceptance:
             if zeros:
                 entry = replace(entry, labels=entry.labels | {LOST_LABEL: str(zeros)})
                 await context.state.commit(entry)
+            # Send the copysets the volume's epoch, key and snapshots. Then `announce` allocates the chunks in them.
             await self._segments.prepare_copysets(entry, sorted(copysets), timeout)
             # A chunk's *generation* orders its allocations. A new one makes a restore of the metadata prefer the new
             # chunks to those that an older backup names. A retired segment gets none, because it would then look newer

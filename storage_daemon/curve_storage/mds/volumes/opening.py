@@ -17,9 +17,11 @@ writes to it. Machine B then opens it. Now the epoch is 6, `attach_epoch` is 5, 
     not named  5         refused, because the client could be A
     B          4         refused, because that is from an earlier attachment
 
-All writers of one epoch have the same host, or all have none. Only a new epoch waits for the read leases of the earlier
-writer (see `wire.replica_reads`), which would otherwise keep reading old data. A client without a host therefore begins
-one too. It does not replace the machine, which may take the volume back with a further epoch.
+A writer holds a *read lease*: the promise that no other machine writes, which lets it read from any replica (see
+`wire.replica_reads`). Only the fencing of a new epoch waits for that lease to expire. All writers of one epoch must
+therefore have the same host, or all have none. So if a client without a host writes after machine A, a new epoch begins
+too. That client is recorded in `has_unnamed_writer` instead of `hosts`. A thus does not count as replaced, and may open
+the volume again, which begins a further epoch.
 
 A *shared* volume is attached to several nodes. Only its *owner*, the machine that has last acquired it, may write.
 """
@@ -189,6 +191,8 @@ def _needs_new_epoch(entry: EntryRecord, host: str) -> bool:
     last_machine = entry.hosts[-1] if entry.hosts else ""
     if host and last_machine and host != last_machine:
         return True
+    # The remaining cases are changes between a named and an unnamed writer. `generation` is 0 if nobody has opened the
+    # volume for writing in this epoch, which the new writer can then use.
     previous_host = "" if entry.has_unnamed_writer else last_machine
     return entry.generation > 0 and host != previous_host
 

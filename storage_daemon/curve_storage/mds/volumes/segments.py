@@ -1,6 +1,8 @@
 """Look up the segments of volumes, and allocate them on first write.
 
-A segment's *index* is its position in the volume, in GiB. A client reads an unallocated segment as zeros.
+A segment's *index* is its position in the volume, in GiB. A client reads an unallocated segment as zeros. A segment
+consists of chunks, which are striped over a few copysets. The number of those is its *width*. `entry` is always the
+volume's record.
 
 If the metadata was restored while disks were lost, it may lack segments that were on those disks. Looking up an
 unallocated segment then fails instead, until an administrator has accepted the possible loss.
@@ -94,6 +96,7 @@ class Segments:
         """Return the segment that contains `offset`, allocating it if necessary for the current writer."""
         entry = self._namespace.find_volume("", volume)
         async with self._context.locks.hold(volume):
+            # Read the record again, because it may have changed while this waited for the lock.
             entry = self._namespace.find_volume("", volume)
             self._check_offset(entry, offset)
             await self._check_writer(entry, session, epoch, node)
@@ -226,7 +229,7 @@ class Segments:
                 todo="Start the chunkservers that `curve status` reports as down",
             )
         chosen = self._allocator.choose(weights, width)
-        # An administrator who sets the number wants that many copysets.
+        # Packing makes the volume use fewer copysets, so it is skipped if an administrator has set the width.
         if self._context.config.copysets_per_segment is None:
             for position, key in enumerate(chosen):
                 others = [other for other in weights if other not in chosen]
@@ -237,7 +240,11 @@ class Segments:
     def _pack(
         self, entry: EntryRecord, chosen: CopysetKey, others: list[CopysetKey], size: int, now: float
     ) -> CopysetKey:
-        """Return `chosen`, or one of `others` on the same disks that suits `size` more bytes better. See `packing`."""
+        """Return the copyset that gets `size` bytes of a new segment: `chosen`, or one of its twins among `others`.
+
+        *Twins* are copysets on the same disks. Only writes to the same copyset can be batched, so `choose_twin` prefers
+        a twin that the volume already uses, as long as that stays within `limit` bytes.
+        """
         tables = self._context.tables
         monitor = self._context.monitor
         members = set(tables.copysets[chosen].members)
@@ -247,7 +254,7 @@ class Segments:
             for key in (chosen, *others)
             if set(tables.copysets[key].members) == members
         ]
-        # This is the copyset's equal share of its most crowded disk.
+        # Divide each member's capacity by its number of copysets, and take the smallest result.
         limit = min(self._context.process_usage(member)[0] // len(tables.copysets_of[member]) for member in members)
         return choose_twin(twins, size, limit)
 
@@ -259,6 +266,8 @@ class Segments:
 
     def _weigh(self, keys: list[CopysetKey], width: int, now: float) -> tuple[dict[CopysetKey, float], int]:
         """Return the weights of the copysets that can take chunks, and the number excluded because of a full disk.
+
+        A copyset's weight grows with the free space of its disks, and decides how often it is chosen.
 
         Copysets with a failed member are used only while they are the majority. If they were always excluded, the first
         copysets to be rebuilt would receive all new segments and keep them permanently.

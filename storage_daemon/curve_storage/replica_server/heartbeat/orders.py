@@ -5,6 +5,9 @@ version of its membership, and an order names the epoch for which the MDS has pl
 
 A copyset is a Raft *group*. `Copysets` lists the replicas on the disk: `by_group` has those in service, `damaged` those
 that are corrupt, and `newer` those whose files a newer release has written.
+
+A RESCUE order is for a copyset that has lost its quorum for good. It makes this replica the only voter. The replica may
+lack acknowledged writes, so it first commits commands that fence the copyset's former clients.
 """
 
 from collections.abc import Callable
@@ -82,6 +85,7 @@ class OrderExecutor:
         if order.kind == _Order.TRANSFER_LEADER:
             self._host.transfer_leader(group, order.target)
             return
+        # Any other order changes the members.
         voters = reports.voters_after(order, status.membership)
         if voters is not None:
             log.info("starting a membership change ordered by the MDS", group=group, voters=voters)

@@ -102,7 +102,12 @@ def signature(
 
 
 def rescue_signature(status: GroupStatus, lost: frozenset[int]) -> tuple[object, ...]:
-    """Return what must be reported in addition to `signature` while a replica may be the survivor of a rescue."""
+    """Return what must be reported in addition to `signature` while a replica may be the survivor of a rescue.
+
+    `lost` has the servers whose disks an administrator has declared lost. If that leaves a copyset without a quorum,
+    the MDS *rescues* it: it makes the replica with the most current log, the *survivor*, the only voter. To choose, it
+    needs the end of each log, and the `outgoing` voters of a joint configuration.
+    """
     has_leader = status.leader != 0 and status.leader not in lost
     if has_leader or lost.isdisjoint(status.membership.members):
         return ()

@@ -15,6 +15,10 @@ Two values in a heartbeat reveal that one side has been reverted to an older cop
 the Raft host runs them without applying entries. Those in `damaged` are not run, and are reported as corrupt.
 
 An *order* is an instruction of the MDS for a copyset, such as to change its members or transfer its leadership.
+
+An administrator can declare disks *lost*. A reply names the lost members that the heartbeat has not listed in `lost`,
+and the daemon then ignores their Raft messages. If a copyset has no quorum without them, the MDS *rescues* it: it
+compares the reported logs of the remaining replicas, and makes the most current one the only voter.
 """
 
 import asyncio
@@ -186,7 +190,7 @@ class HeartbeatSender:
         if reply.now_ms:
             self._clock.update(reply.now_ms / 1000)
         self._level.update(reply.cluster_level)
-        # A rescue compares the logs of the replicas as they are once the lost members are ignored.
+        # Report all replicas again after a new loss. A rescue needs their logs from after the lost members are ignored.
         self._want_full = reply.want_full or bool(reply.lost)
         self.on_lost(reply.lost)
         self._max_quiet_seconds = reply.quiet_ms / 1000

@@ -1,4 +1,8 @@
-"""The gRPC interface of the snapshotclone service."""
+"""The gRPC interface of the snapshotclone service.
+
+Of the service's instances, one is *active* and serves `Backups` and `Replications`. It hands uploads and downloads to
+the others through `Transfers`. With TLS, a call needs an administrator's certificate, unless it also allows a viewer's.
+"""
 
 import json
 from collections.abc import Callable
@@ -70,7 +74,8 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
             # An unreadable backup has no name, and may have any labels.
             return path in ("", header.volume_path) and (has_labels or not header.name)
 
-        # A lookup by name or path is frequent, and concerns a volume of this cluster.
+        # A general listing also includes the backups that other clusters have reported as vanished. That costs another
+        # listing of the store, which a lookup by name or path skips: it is frequent, and is for this cluster's volumes.
         is_survey = not (path or request.name)
         backups, more = await catalog.list_page(
             wanted, after=request.start_after, name=request.name, with_reported=is_survey

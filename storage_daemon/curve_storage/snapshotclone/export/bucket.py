@@ -1,4 +1,8 @@
-"""Read a backup store for an export: without changing it, and waiting for a limited time during an outage."""
+"""Read a backup store for an export: without changing it, and waiting for a limited time during an outage.
+
+An *export* (`curve backup export`) writes a backup to a disk image or a tar file. It runs on the administrator's
+computer, and needs only the store and the keyring, with which the `Sealer` decrypts the backups.
+"""
 
 import asyncio
 import math
@@ -21,7 +25,8 @@ from curve_storage.snapshotclone.store.repository import UNREADABLE, Repository
 OUTAGE_SECONDS: Final = LISTED_SECONDS + 300.0
 """For how long a request that fails is repeated.
 
-An object that the store lists but never returns looks like an outage at first. A partial export must outlast that.
+An object that the store lists but never returns looks like an outage for LISTED_SECONDS, and only then counts as
+missing. The retries last longer, so that a partial export can go on without that object.
 """
 _NOTICE_SECONDS: Final = 60.0
 _REQUEST_SECONDS: Final = 3600.0
@@ -70,7 +75,10 @@ class _ReadOnlyStore:
 
 
 class Bucket:
-    """The backups in a store. It is also the `DownloadPolicy` for reading them.
+    """The backups in a store.
+
+    With `with_retries` and `within_limits`, it also implements `DownloadPolicy`, which tells the reader of a backup how
+    long to wait for the store and how fast to read.
 
     Args:
         warn: Shows the user a line about an outage or an unreadable backup.

@@ -2,6 +2,9 @@
 
 A backup holds the plaintext of an encrypted volume or file system, and is encrypted as a whole with the keyring. An
 export therefore needs no data key, and its result is not encrypted.
+
+A backup's data is stored in large objects (*packs*), and its *index* lists *pages* that say where each part is. A
+stream yields the data in order as *spans*, each with either its bytes or a Corruption that says why they are lost.
 """
 
 from collections.abc import Callable
@@ -83,6 +86,7 @@ class Exporter:
         async with aclosing(DirectoryStream(self.backup, self.policy, PARALLEL_DOWNLOADS)) as stream:
             with tar_writer.open_writer() as writer:
                 try:
+                    # Read the backup's list of files, and pass each validated item to the writer.
                     await stream.check(writer.add)
                 except Corruption as error:
                     # Not even a partial export is possible without the list of files.
@@ -96,6 +100,12 @@ class Exporter:
             self.warn(f"left out {writer.sockets} sockets, which a tar file cannot hold")
 
     async def _fill_files(self, stream: DirectoryStream, writer: tar_writer.TarWriter, output: OutputFile) -> None:
+        """Copy the files' data into the room that `write_headers` has left in the archive.
+
+        The stream has the bytes of all *extents* (ranges of files) in a row, and there is one `place` for each, in the
+        same order. Only the first `kept_bytes` of an extent are written. The rest lies beyond the end of its file, or
+        belongs to a file that is left out, but must still be taken from the stream.
+        """
         done = 0
         last_damaged = b""
         async for place in cooperatively(writer.list_placements()):
@@ -132,7 +142,7 @@ class Exporter:
 
 
 def _specific_remedy(error: Corruption) -> str:
-    """Return the advice for data that may not be lost, such as an archived object, or else an empty string."""
+    """Return the error's advice if the data may be recoverable, as from an archived object, or else ""."""
     return "" if error.todo == DAMAGE_REMEDY else error.todo
 
 

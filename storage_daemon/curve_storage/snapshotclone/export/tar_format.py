@@ -36,6 +36,8 @@ _MAX_ID: Final = 8**7 - 1
 _MAX_SECONDS: Final = 8**11 - 1
 _REGION_UNIT: Final = 4 * KiB
 """Regions are rounded to this, because the programs disagree on where one begins that follows a partial block."""
+# The fields are name, mode, uid, gid, size, mtime, checksum, type flag, link target, magic with version, and the major
+# and minor device numbers. The user name, group name and name prefix stay empty.
 _HEADER: Final = struct.Struct("100s8s8s8s12s12s8sc100s8s64x8s8s167x")
 _CHECKSUM_OFFSET: Final = 148
 _MAGIC: Final = b"ustar\x0000"
@@ -53,7 +55,12 @@ class FileContent:
 
 
 class RegionPlanner:
-    """Decides where the data of a regular file with `size` bytes goes within its member, leaving out the holes."""
+    """Decides where the data of a regular file with `size` bytes goes within its member, leaving out the holes.
+
+    For example, take a file of 20,000 bytes with data only from 9,000 to 9,100. Its region is the 4,096 bytes from
+    8,192, so `add` returns 808. The map has one number on each line: 2 (the number of regions), then 8192 and 4096,
+    and then 20000 and 0 for an empty region at the end.
+    """
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -73,6 +80,7 @@ class RegionPlanner:
         return self._earlier_bytes + start - self._last.start
 
     def finish(self) -> FileContent:
+        """Return the member's content after all ranges have been added. A file without holes gets no map."""
         if len(self._last) == self._size:
             return FileContent(data_bytes=self._size)
         # If the file ends with a hole, an empty region tells GNU tar its size.
@@ -151,6 +159,7 @@ def _encode_header(path: bytes, inode: TreeInode, *, flag: bytes, size: int, tar
             _encode_number(minor, 8),
         )
     )
+    # The checksum is the sum of all bytes, with spaces in its own field.
     header[_CHECKSUM_OFFSET : _CHECKSUM_OFFSET + 7] = _encode_number(sum(header), 7)
     return bytes(header)
 
@@ -168,6 +177,7 @@ def _encode_number(number: int, width: int) -> bytes:
 def _encode_record(key: bytes, value: bytes) -> bytes:
     """Return a record, which begins with its own length in decimal."""
     rest = b" %b=%b\n" % (key, value)
+    # The length counts its own digits, which can make it one digit longer: 9 bytes of `rest` give 11, not 10.
     digits = len(str(len(rest) + len(str(len(rest)))))
     return b"%d%b" % (len(rest) + digits, rest)
 

@@ -6,7 +6,8 @@ it. So the items are collected first, in a temporary database because there may 
 written, with room between them, and finally the data is filled in as it arrives.
 
 An *item* is an inode, a further name, an extended attribute or an *extent*, which is a range of a file. Items refer to
-an inode by its *index*, which is 0 for the top directory.
+an inode by its *index*, which is 0 for the top directory. A *member* is one entry of the tar file. It stores a sparse
+file without its holes, and a `RegionPlanner` computes where each extent lies in that shortened data.
 """
 
 import sqlite3
@@ -90,7 +91,7 @@ class TarWriter:
         self._extents_end = 0
 
     def add(self, item: BackupItem) -> None:
-        """Add the next item, which `TreeTotals` has accepted.
+        """Add the next item. `DirectoryStream.check` must already have validated its sizes and inode indexes.
 
         Raises Corruption for what no file system can contain, such as the name "..", a file below a symbolic link, or
         a name that a link and a directory share. Extracting that could write outside the target directory.

@@ -7,8 +7,14 @@ backup removes only its *index*, the list of its packs. The collector later dele
     Tuesday     The pass finds P unused, and records that in the series, as its *marks*.
     Wednesday   The pass finds P unused again, and in the marks of the previous pass. It deletes P.
 
-The packs in the *hold* of a running restore count as used too (see `restore_holds`). The marks record the age of each
-hold and of its daily renewals. A hold that has not been renewed for ABANDONED_SECONDS is unused.
+Several clusters can share a store. They inform each other with small objects in a series, whose names begin with:
+
+    HOLD      A *hold* lists the packs that a running restore reads. Each day, the restore adds a *renewal*.
+    DELETED   A *notice* tells the cluster that made a backup that it was deleted on purpose.
+    MISSING   A *warning* says that a backup has vanished without a notice, so nothing in the series may be deleted.
+
+The marks record the age of each of these objects. It no longer counts once it is ABANDONED_SECONDS old, except that a
+hold counts for as long as one of its renewals does. See `restore_holds` and `missing_backups`.
 
 `Collector` schedules the passes. A pass handles one series at a time, which bounds its memory, in three steps:
 
@@ -129,9 +135,10 @@ class _Sweeper:
         recent_marks = [MARKS + state.previous, MARKS + state.current]
         earlier = await self._read_marks(series, state.previous)
         interval = self._context.config.collector_interval
-        # The notice of a deletion is for the cluster that made the backup. If that is this one, it has just been read.
-        # The warning of a missing backup is for all other clusters.
+        # In its own series, this cluster needs neither notices nor warnings: `check_backups` has just read the notices,
+        # and the warnings are meant for other clusters.
         aging = (HOLD,) if is_own else (HOLD, DELETED, MISSING)
+        # A new object starts at the age 0, and one that the previous pass has seen gets older by one interval.
         ages = {name: 0.0 async for name in cooperatively(series.objects) if name.startswith(aging)}
         ages |= {name: age + interval for name, age in (earlier.ages if earlier else {}).items() if name in ages}
         recent = [name for name, age in ages.items() if age < ABANDONED_SECONDS]
@@ -142,7 +149,7 @@ class _Sweeper:
         garbage = deletable(earlier, now, is_own=is_own) if earlier else set()
         if garbage:
             now = await self._delete(series, garbage, now)
-        # The previous marks have served their purpose. Those of this pass exist only if it is repeating this series.
+        # The previous marks are no longer needed. Marks of this pass exist only if it was interrupted in this series.
         if obsolete := [name for name in recent_marks if name in series.objects]:
             await self._repository.delete_objects(series.id, obsolete)
         if now.unused or now.ages:

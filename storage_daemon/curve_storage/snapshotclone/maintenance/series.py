@@ -87,6 +87,7 @@ class Series:
         # A complete backup keeps its checkpoint, by which `read_series` finds it even if a listing omits its index.
         used = {*map(checkpoint_name, self.created_ms), *keep}
         used.update(name for name in recent if hold_of(name) in self.holds)
+        # A hold is still needed if its restore runs in this cluster, or if it or one of its renewals is recent.
         for hold in self.holds.keys() & self.own_holds.union(map(hold_of, recent)):
             if (packs := self.holds[hold]) is None:
                 return []
@@ -106,8 +107,10 @@ async def read_series(context: TermContext, series_id: str, objects: Mapping[str
     # requested before it exists. The second has those that start meanwhile, and share the packs of their parents.
     series = Series(series_id, objects, running=_list_running(context, series_id))
     begun = backups_among(series_id, objects).union(series.running)
+    # etcd records the backups that this cluster has made and not deleted.
     recorded = await context.records.list_ids(series_id)
     await _read_indexes(context.repository, series, begun | recorded)
+    # A recorded backup without an index has vanished, unless the store has a notice that it was deleted on purpose.
     for backup_id in sorted(recorded.difference(series.created_ms)):
         if series.unreadable is None and not await forget_if_deleted(context, backup_id):
             series.has_missing = True

@@ -1,7 +1,9 @@
 """The actions that one site of a replication can take. `decide` chooses one, and `runner` performs it.
 
 A recovery point is a snapshot of all volumes at one instant. The sites exchange points and their states through the
-backup target, which is called the store.
+backup target, which is called the store. The *primary* site runs the applications, and takes and uploads points. An
+uploaded point is an *offer*, which the *standby* site receives. Normally the roles change when the primary is demoted
+and the standby is then promoted. A *forced* change does not wait for the other site, and may give up writes.
 """
 
 from dataclasses import dataclass
@@ -12,7 +14,10 @@ from curve_storage.snapshotclone.replication.format import Damage, Offer, State
 
 @dataclass(frozen=True)
 class TakePoint:
-    """Take a new recovery point, whose `PointId` gets this `number`, or confirm the last one if it would be equal."""
+    """Take a new recovery point, whose `PointId` gets this `number`.
+
+    If nothing has been written since the last point, the primary instead *confirms* that this point is still current.
+    """
 
     number: int
 

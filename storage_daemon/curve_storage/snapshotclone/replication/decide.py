@@ -19,6 +19,10 @@ The peer's state may be of any age, and an action may be interrupted anywhere. T
 3. A standby accepts an offer only if the writes of its newest point also exist elsewhere.
 
 `role_changes` applies the second rule, and `offers` the third.
+
+`site.state` is what this site would publish now, and `site.published` what it has published. `site.busy_points` are
+still needed, for example by a running backup. `site.unsendable_points` cannot be uploaded, for example because one of
+their volumes is unavailable. After a *rescue*, a volume continues from a minority of its replicas, and may lack writes.
 """
 
 from msgspec.structs import replace
@@ -58,6 +62,7 @@ def decide(site: Site, peer: State | None) -> Action | None:
         return change
     if unneeded := _find_unneeded(site, peer):
         return DeletePoints(unneeded)
+    # This is the upload that the standby needs next, whether or not it has been made already.
     send = find_outgoing(own, peer)
     # After a rescue, an upload may be the only copy of its writes, so it stays even if this site has lost the point.
     # At other times, deleting the point must withdraw the offer, because the standby may have no room for it.
@@ -74,7 +79,8 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if send:
         if is_sent:
             return None
-        # The next point has the same writes, except those to a volume that is unavailable or has left.
+        # Give up a point that cannot be uploaded. The next one has the same writes, except those to a volume that is
+        # unavailable or has left the replication.
         return DeletePoints((send.point,)) if send.point in site.unsendable_points - site.busy_points else send
     # Nothing is left to send, so at most one point is ever on its way, and an outage builds no backlog.
     has_standby = own.role == "primary" and peer is not None and peer.role == "standby"

@@ -3,6 +3,9 @@
 The two sites of a replication communicate in no other way. A *point* is a snapshot of all volumes at one instant. The
 sender uploads the changes of a point, and announces them in its state as an *offer*. The receiver *acknowledges* the
 offer by listing the point in its own state. The sender then deletes the upload. The other site is the *peer*.
+
+A state also lists the *fingerprints* (hashes) of the site's encryption keys, so that the other site can encrypt with a
+key that both have. A key is *retired*, and is never used again, once both sites have it and neither uses it.
 """
 
 from msgspec.structs import replace
@@ -34,7 +37,8 @@ class Exchange:
     Attributes:
         peer: The other site's state as it was last read, without the keys that this site has retired.
         read_error: Why the latest attempt to read it has failed, in which case `peer` is an earlier state.
-        uploaded: This site's last finished upload. It is known even while it is not announced, until a repair begins.
+        uploaded: This site's last finished upload, even if the published state does not announce it. The runner clears
+            it when it begins another upload, or repeats a damaged one.
         damage: The object of the peer's offer that this site could not read, and asks the peer to upload again.
     """
 
@@ -86,6 +90,7 @@ class Exchange:
         self._since_outdated = None
         fingerprints, in_use = (state.keys, state.key_in_use) if state and state.key_in_use else ((), "")
         keyring = self._context.repository.sealer.keyring
+        # This stores the peer's fingerprints in etcd, and retires the keys that neither site uses any more.
         keys = await self._context.site_keys.learn(self._bucket.name, keyring, fingerprints, in_use)
         self.peer = replace(state, keys=keys.usable) if state else None
 
@@ -136,6 +141,7 @@ class Exchange:
         """Delete all uploaded objects except those of the offer that the peer needs next."""
         if state.offer:
             return
+        # The state announces no offer. Find out which point the peer needs next, which may be the one in `uploaded`.
         needed = offers.find_outgoing(replace(state, offer=self.uploaded), self.peer)
         needed_id = format.derive_id(needed.point, needed.base) if needed else None
         if self.uploaded is None or self.uploaded.id != needed_id:
@@ -147,8 +153,10 @@ class Exchange:
         """Work towards freeing a store that is too full for this site's state.
 
         The peer's offer may be what fills the store. The peer deletes it only after reading the acknowledgement, for
-        which there is no room. This site breaks that deadlock in two attempts: it receives the offer, and then deletes
-        it on the peer's behalf.
+        which there is no room. Breaking that deadlock takes two calls:
+
+        1. The first pretends that the state was published, so that this site goes on to receive the offer.
+        2. Once this site has the offered point, the second deletes the offer's objects on the peer's behalf.
         """
         offer = self.peer.offer if self.peer else None
         if offer and offer.point in state.points:

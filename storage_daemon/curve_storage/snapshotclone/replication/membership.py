@@ -7,6 +7,9 @@ which `local.content` returns. It is `Empty`, `AtPoint` of a recovery point, or 
 To *retire* a standby volume is to stop replicating it. Its member is marked with `has_left`, and the volume is released
 for ordinary use. It is then *retained*, which means that the status lists it until a user deletes it.
 
+A recovery *point* is a group of snapshots, one for each volume at the same instant. Newer points have greater IDs.
+`local.all_points` includes the newest one even if it is *incomplete*, which means that some snapshots are missing.
+
 An `OfferedVolume` describes a volume in a point that the other site has uploaded. Its `key` is the user's name for it.
 """
 
@@ -123,9 +126,9 @@ async def retire_others(local: LocalVolumes, remaining_uids: Collection[str]) ->
 async def retire_damaged(local: LocalVolumes) -> None:
     """Retire the standby volumes that have lost data with their disks, so that the primary sends them again.
 
-    Their snapshots go first, which makes the points incomplete, so that no promotion relies on those. The volumes are
-    retained as they are, because the other site may be gone too. A volume with lost data cannot be rolled back, so a
-    half-written one keeps its newest snapshot.
+    Such a volume's snapshots are removed from the points first, so that a failover to this site cannot rely on them.
+    The volume is retained as it is, because the other site may be gone too. `retire_others` rolls back a half-written
+    volume, but that is impossible with lost data. Its newest snapshot is therefore kept, outside any point.
     """
     for member in local.record.members:
         volume = local.volumes.get(member.volume_id)
@@ -138,9 +141,10 @@ async def retire_damaged(local: LocalVolumes) -> None:
 
 
 async def remove(local: LocalVolumes) -> None:
-    """Leave the volumes usable and consistent, without points and without labels."""
+    """End the replication at this site. Its volumes stay, usable and consistent, but lose its points and labels."""
     if local.record.settings.role == "standby":
-        # After an interrupted demotion, the volumes have writes that no snapshot has, so they must not be reverted.
+        # A demotion turns a primary site into a standby, and takes a last point. If it was interrupted before that, the
+        # volumes have writes that no snapshot has, so they must not be returned to an older point.
         if local.all_points and not site_facts.is_demotion_interrupted(local):
             await return_to(local, local.all_points[max(local.all_points)])
         await retire_others(local, ())

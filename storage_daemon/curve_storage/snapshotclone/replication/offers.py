@@ -11,6 +11,9 @@ newer one. A base of None means a full copy. `own` is this site's state, and `pe
     preserved       Points whose content the site has kept in snapshots that only a user deletes.
     offer           What the site has uploaded for the other one.
     damage          The site's request to upload a damaged object of the other one's offer again.
+    confirmation    What a primary with idle volumes sends instead of a new point: the statement that its volumes still
+                    equalled a point at a later time. The standby acknowledges it by repeating it.
+    needs_full_copy The standby's copy may have lost writes, so no changes can be applied to it.
 
 This module performs no I/O.
 """
@@ -82,7 +85,10 @@ def find_unsafe_point(site: Site, peer: State | None) -> PointId | None:
 
 
 def find_confirmation(role: Role, head: PointId | None, peer: State | None) -> Confirmation | None:
-    """Return the primary's confirmation of a standby's head, or the standby's acknowledgement of that to a primary."""
+    """Return the other site's confirmation if it is for the point `head`, and that site's role differs from `role`.
+
+    A standby thus gets the primary's confirmation, and a primary gets the standby's acknowledgement of it.
+    """
     if peer is None or peer.role == role or peer.confirmation is None:
         return None
     return peer.confirmation if peer.confirmation.point == head else None

@@ -8,6 +8,9 @@ A *point* is a snapshot of all volumes at one instant. A site's *head* is its ne
 
 At a standby, the volumes are attached to the replication as if it were a node (`is_held`), so that no node can write to
 them. `full_keys` are the user's names for the volumes that a transfer copies in full.
+
+In a planned change of roles, the primary is demoted first: it takes a *final point*, and becomes a standby. The other
+site receives that point, and is then promoted. A *forced* promotion does not wait for the final point.
 """
 
 from curve_storage.proto import replications_pb2 as pb
@@ -37,6 +40,7 @@ def find_phase(runner: Runner, site: Site) -> _Phase:
     change = _find_promotion(site, peer) if site.desired_role == "primary" else _find_demotion(site, runner)
     if change:
         return change
+    # `damage` names an object of the other site's offer that this site could not read.
     if own.damage:
         return (
             pb.PHASE_FAILING,
@@ -84,6 +88,7 @@ def _find_conflict(runner: Runner, site: Site) -> _Phase | None:
             "the other site is primary too, so nothing is replicated. Stop the applications at the site whose writes "
             "you give up, and demote it with --force"
         )
+    # This standby is about to be overwritten if the other site is the rightful primary, or offers a newer point.
     should_follow_peer = own.role == "standby" and (is_superseded or offers.find_incoming(own, peer) is not None)
     has_writes_that_peer_may_lack = offers.find_unsafe_point(site, peer) is not None
     if should_follow_peer and has_writes_that_peer_may_lack:
@@ -117,6 +122,7 @@ def _find_demotion(site: Site, runner: Runner) -> _Phase | None:
         return pb.PHASE_DEMOTING, ""
     if own.role == "primary":
         for uid, member in local.record.active.items():
+            # The MDS cannot take a snapshot of this volume, so the final point cannot be taken.
             if refusal := runner.absences.refusals.get(uid):
                 return pb.PHASE_DEMOTING, (
                     f"waiting for {member.key}, because {refusal}. The other volumes can still be used. To move "
@@ -125,7 +131,8 @@ def _find_demotion(site: Site, runner: Runner) -> _Phase | None:
         active = {each.volume_id for each in local.record.active.values()}
         used = ", ".join(each.path for each in local.volumes.values() if each.id in active and is_in_use(each))
         return pb.PHASE_DEMOTING, f"waiting until no node uses {used}. Stop the applications" if used else ""
-    # A standby has taken its head itself only if that is the final point of a demotion.
+    # This site is a standby already. If it has taken its head itself (`author`), that is the final point of its
+    # demotion, which is not over until the other site has the point.
     if own.head and own.head.author == own.id:
         last = local.record.last_point
         is_delivered = last is not None and last.id == own.head

@@ -8,6 +8,8 @@ The changes of each volume travel as a chain of objects. Each is named after the
 where the next one does. The receiver *marks* each volume at the MDS with what it contains: nothing (`Empty`), a point
 (`AtPoint`), or an offer's changes up to some offset. A later attempt continues from that mark.
 
+*Lost* ranges are those that the primary site could not read from any replica. The record lists them for each volume.
+
 From `Transfer` come `_local`, the replication's record, volumes and points at this site, and `_bucket`, the objects in
 the backup target. An object is handled while holding a *slot*, which limits the memory that all replications use.
 """
@@ -73,14 +75,16 @@ class Receiver(Transfer):
         local = self._local
         if local.content(member) == AtPoint(offer.point):
             return
-        # Normally the volume is first reverted to the base, or emptied for a full copy. Old data is instead replaced as
-        # a full copy advances. Emptying the volume would free nothing while its last point keeps the data.
+        # Normally the volume is first reverted to the base, or emptied if there is none. The exception is a full copy
+        # with data that goes to a volume with old data. Emptying that volume would free nothing, because its last point
+        # keeps the data, so `_receive_objects` overwrites or discards the old data as the copy advances.
         is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
         # An earlier attempt that has made progress has prepared the volume already.
         if (offset := holding.find_progress(local, member, offer.id)) is None:
             if not is_replacing:
                 async with self._bucket.store.hold_slot(self._state):
                     await reverting.revert(local, member, base)
+            # The volume starts with the lost ranges of the base.
             await self._record_lost(member, LostRanges.parse(base.label.lost.get(member.uid, "") if base else ""))
             offset = 0
         while offered.has_changes and offset < offered.size:
@@ -107,6 +111,7 @@ class Receiver(Transfer):
                     # Count the bytes towards the rate limit, which delays the next slots.
                     self._bucket.store.charge(size)
                     await blocks.write(volume, changes.extents)
+                    # The ranges that were just written are no longer lost, but the object may report new ones.
                     earlier = LostRanges.parse(self._local.record.received_lost.get(member.uid, ""))
                     still_lost = earlier.without(
                         range(each.offset, each.offset + each.length) for each in changes.extents
@@ -117,7 +122,7 @@ class Receiver(Transfer):
                         end = volume.size if changes.end == offered.size else changes.end
                         await blocks.write(volume, blocks.find_gaps(changes.extents, offset, end))
                     offset = changes.end
-                    # The data must not outlast the slot.
+                    # Free the object's data before the slot is released, or the memory limit would not hold.
                     del changes
                 self.done_bytes += size
                 self._on_progress()

@@ -1,6 +1,7 @@
 """What a site stores in etcd about a replication. This module performs no I/O.
 
-The backup target is never trusted with what a site is, or which volumes it may write to. This record says so.
+A replication copies volumes from a primary site to a standby through the backup target. Only this record decides a
+site's role and which volumes the replication may write to. The contents of the backup target are not trusted for that.
 
 A *point* is a snapshot of all volumes at one instant, and newer points sort last. A *member* is a volume's entry in the
 record. Its *key* is the name that the user gives it, and its *UID* identifies it at both sites.
@@ -102,7 +103,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         last_number: The highest number that this site has given to a point.
         sent_points: The last points that this site has offered to the other one, or from which it was promoted.
         new_path: The path of the next standby volume, from the first attempt to create it until it is a member.
-        received_lost: What each standby volume lacks of the point that it is receiving or has received last, by UID.
+        received_lost: For each standby volume, by UID, the byte ranges that the primary could not read from any
+            replica. They refer to the point that the volume is receiving or has received last.
     """
 
     settings: Settings
@@ -133,6 +135,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
         The volumes now lack the writes of all later points, so those must leave `shared_points`.
         """
+        # `last_point` only moves back. If it is None or not newer than `point`, it stays.
         last = point if self.last_point and self.last_point.id > point.id else self.last_point
         return replace(self, last_point=last, sent_points=tuple(each for each in self.sent_points if each <= point.id))
 

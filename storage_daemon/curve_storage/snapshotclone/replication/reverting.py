@@ -49,8 +49,9 @@ async def preserve(local: LocalVolumes, point: Point) -> None:
     }
     if not marks:
         return
-    # The snapshots need the same mark on all volumes. The mark of a volume that may have lost writes in a rescue has a
-    # non-empty `nonce`. That mark is chosen, so that the volume does not pass for an exact copy of the point.
+    # `take_snapshots` requires all volumes to have the same mark. Here, the marks can differ only in their `nonce`,
+    # which is not empty if the volume may have lost writes in a rescue. If there is a mark with a nonce, all volumes
+    # get it, because the rescued volume must not pass for an exact copy of the point.
     content = max(marks.values(), key=lambda each: each.nonce)
     for member, mark in marks.items():
         if mark != content:
@@ -103,9 +104,11 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
             await volume.discard(0, volume.size)
         if snapshot is not None:
             async with await local.open_snapshot(snapshot) as reader:
+                # Write back the blocks that have changed since the snapshot or, on an emptied volume, all of its data.
                 changes = _invert(reader, _list_changes(local, member, snapshot.sn)) if is_own else reader.chunks()
                 async for batch in blocks.divide(reader, changes):
                     content_of_point = await blocks.read(reader, batch)
+                    # If blocks of the snapshot are lost, the volume gets zeros there, and a label records their ranges.
                     await local.label_lost(member, LostRanges.parse(content_of_point.lost))
                     await blocks.write(volume, content_of_point.extents)
     await holding.mark(local, member, content)
@@ -118,6 +121,7 @@ def _describe_content(member: Member, point: Point) -> AtPoint:
 
 async def _invert(base: SnapshotReader, changes: AsyncIterable[ChunkChange]) -> AsyncIterable[ChunkChange]:
     """Yield the changes that undo those since `base`. The blocks that have no data in `base` become discards."""
+    # The bitmap of the blocks with data in `base`, for each chunk of one segment, by the chunk's index in the volume.
     with_data: dict[int, int] = {}
     async for change in changes:
         if change.index not in with_data:

@@ -10,6 +10,10 @@ A *point* is a snapshot of all volumes at one instant. A site's *head* is its ne
   demotion *preserves* it in snapshots that only a user deletes, after which the volumes may be overwritten.
 
 An *offer* is a point that the peer has uploaded. `EndForce` clears a forced request that is finished or impossible.
+
+`site.state` is this site's `State`, and `peer` is the one that the other site has published in the backup target, if
+any. A *rescue* lets a copyset continue from a minority of its replicas, which may lack acknowledged writes. A standby
+whose copy of a point may have lost writes in that way has `needs_full_copy` set.
 """
 
 from curve_storage.model.standby_content import PointId
@@ -36,7 +40,8 @@ def decide_role_change(site: Site, peer: State | None) -> Action | None:
     """Return the site's next step towards its desired role, or None if there is none or it must wait."""
     if site.state.role == "primary":
         return _change_primary(site, peer)
-    # Both cases need a new final point. `Demote` takes one even at a site that is a standby already.
+    # From here on, the site is a standby. An interrupted demotion has taken the volumes from their nodes, but has not
+    # taken its final point. `Demote` takes one even at a standby.
     if site.is_demotion_interrupted or _needs_higher_number(site, peer):
         return Demote(next_number(site, peer))
     if site.desired_role == "standby":
@@ -83,7 +88,7 @@ def _promote_without_loss(site: Site, peer: State | None) -> Action | None:
 
 
 def _is_final(point: PointId, peer: State) -> bool:
-    """Return whether a point has all that applications have written at the other site.
+    """Return whether a point contains every write that applications have made at the other site.
 
     That is so if the other site has been demoted, and this is the last point that it took. Its `last_number` reveals a
     later point even if all snapshots of that have been lost.
@@ -119,5 +124,5 @@ def _needs_higher_number(site: Site, peer: State | None) -> bool:
     peer_refuses_number = not is_newer(head, peer)
     is_refused = peer_has_given_up_its_head and peer_lacks_head and peer_refuses_number
     is_damaged = peer.needs_full_copy and peer.head == head and head.author == site.state.id
-    # The new point equals the head only if the volumes still do.
+    # The new point is a snapshot of the volumes, so it can replace the head only if the volumes are unchanged since.
     return (is_refused or is_damaged) and site.is_at_head

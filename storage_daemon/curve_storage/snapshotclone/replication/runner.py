@@ -12,6 +12,11 @@ goes on for the sake of a forced promotion, and `exchange.check_read` raises the
 
 While nothing is written, the primary *confirms* its last point instead of taking new ones (see `idleness`).
 
+The *base* is the newest point that both sites have. `absences` finds the volumes that a primary *leaves out* of a new
+point, such as those that are unavailable, so that they do not hold up the others. If the base has a snapshot of such a
+volume, the new point *carries* that old snapshot. A volume is *rescued* if it has continued from a minority of its
+replicas. It may then lack writes that the peer has, so it is not sent until an administrator accepts the loss.
+
 Only the monotonic clock decides when something happens. Wall times are merely reported.
 """
 
@@ -283,6 +288,7 @@ class Runner:
                 break
             reading = None
             if isinstance(action, actions.TakePoint):
+                # A point is due. If no volume has changed since the last one, that point is confirmed instead.
                 # If publishing takes longer than the interval, confirming again would keep the peer from being read.
                 if has_confirmed:
                     break

@@ -4,12 +4,13 @@ A *point* is a group of snapshots, one for each volume at the same instant. Newe
 `author` is the site that has taken the point. A point is *incomplete* if snapshots of it are missing. A volume is
 *marked* with a point (`AtPoint`) while it is attached to the replication and has exactly that point's data.
 
-Such a volume is *held*. `local.points` has the complete points, and `local.incomplete` a standby's newest point if that
-is incomplete. `local.all_points` has both.
+A volume is *held* while it is attached to the replication instead of a node. `local.points` has the complete points,
+and `local.incomplete` a standby's newest point if that is incomplete. `local.all_points` has both.
 
 If a volume is unavailable, a new point *carries* its snapshot from an earlier point (see `absence`). A *rescued* volume
 has continued from a minority of its replicas, and may have lost writes. It is in `local.rescued` until an administrator
-has checked it and *accepted* the rescue.
+has checked it and *accepted* the rescue. A snapshot that was taken before these events has `predates_rescue` or
+`predates_acceptance` set.
 """
 
 from curve_storage.errors import FailedPrecondition
@@ -21,8 +22,7 @@ def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
     """Return the points whose snapshots backups or full copies are reading, or that later points carry."""
     tasks = local.context.table.tasks.values()
     being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
-    # Each snapshot is a (volume ID, number) pair. A carried one makes the point that took it busy, but not the later
-    # points that carry it.
+    # A snapshot is a (volume ID, number) pair. If point 8 carries a snapshot of point 7, then 7 is busy but 8 is not.
     carried = {each for point in local.points.values() for each in point.label.carried.items()}
     return frozenset(
         key
@@ -75,6 +75,7 @@ def find_outdated_points(local: LocalVolumes) -> frozenset[PointId]:
     volume that has left.
     """
     record = local.record
+    # While a replicated volume awaits acceptance, no point is outdated yet. `check_not_rescued` holds them back.
     is_waiting = any(each.volume_id in local.rescued for each in record.active.values())
     if record.settings.role != "primary" or is_waiting:
         return frozenset()
@@ -82,7 +83,8 @@ def find_outdated_points(local: LocalVolumes) -> frozenset[PointId]:
         key
         for key, point in local.points.items()
         for each in point.snapshots.values()
-        # The standby has a carried snapshot already, and the next point may carry it too.
+        # A volume that is still rescued here has left the replication. A carried snapshot does not make its point
+        # outdated, because the standby has it already, and the next point may carry it too.
         if each.volume_id in local.rescued or (each.predates_acceptance and each.volume_id not in point.label.carried)
     )
 

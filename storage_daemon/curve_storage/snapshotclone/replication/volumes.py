@@ -10,6 +10,9 @@ A standby receives a point in three steps: it writes the data, marks each volume
 Its newest point can thus be *incomplete* in two ways. After a crash before the last step, it has no snapshots, and only
 the marks reveal it. After the loss of a volume, it has only some of its snapshots.
 
+A *stray* snapshot was taken by the replication but belongs to no point. A *diverged* snapshot preserves data that the
+replication gives up, and only a user deletes it.
+
 `confirm_leadership` stops an instance of this service that has lost its leadership, which the MDS does not check.
 """
 
@@ -48,7 +51,8 @@ class PointLabel(msgspec.Struct, frozen=True):
     """The label that marks snapshots as one recovery point.
 
     `volumes` has the UID of each volume and its *key*, which is the name that the user gave it, by local volume ID.
-    `carried` has the number of an older snapshot that stands in for each volume that was left out (see `absence`).
+    A volume that was unavailable gets no new snapshot, and its snapshot from an earlier point stands in (see
+    `absence`). `carried` has the number (`sn`) of that older snapshot, by volume ID.
     `lost` has the blocks that the other site could not read and that are zeros here, by UID.
     """
 
@@ -85,7 +89,8 @@ class LocalVolumes:
 
     Attributes:
         volumes: The members' volumes that are not deleted, by ID.
-        rescued: The IDs of the members' volumes, including deleted ones, whose rescue has not been accepted.
+        rescued: The IDs of the members' volumes, including deleted ones, that may have lost writes because a copyset
+            was rescued from a minority of its replicas. They are listed until an administrator accepts that loss.
         points: The complete points.
         incomplete: At a standby, the newest point if snapshots of it are missing, for example with a lost volume.
         diverged: The diverged snapshots of the members' volumes.
@@ -252,6 +257,7 @@ class LocalVolumes:
         # Delete the incomplete point, if any. The caller has made sure that its writes also exist elsewhere.
         incomplete = self.all_points.keys() - self.points.keys()
         await self.delete_points(incomplete)
+        # `author` is the site that first took the point. Only a point from the other site can have lost blocks here.
         is_received = point.author != self.record.settings.id
         lost = {each.uid: text for each in members if is_received and (text := self.record.received_lost.get(each.uid))}
         older = {each.volume_id: each.sn for each in carried}
@@ -289,7 +295,11 @@ class LocalVolumes:
         await self.delete_points(())
 
     async def remove_from_points(self, member: Member) -> None:
-        """Delete one volume's snapshots from all points. The newest becomes diverged if the volume differs from it."""
+        """Delete one volume's snapshots from all points.
+
+        The snapshot of the newest point is kept as a diverged one, unless the volume is marked as containing that
+        point.
+        """
         own = sorted((each for each in self._snapshots if each.volume_id == member.volume_id), key=lambda each: each.sn)
         newest = next((each for each in reversed(own) if POINT_LABEL in each.labels), None)
         content = self.content(member)
@@ -300,7 +310,7 @@ class LocalVolumes:
             reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=each.volume_id), sn=each.sn)
             with suppress(NotFound):
                 if each is newest and each.group != marked_group:
-                    # The point may be received again, and then needs its name.
+                    # Rename the snapshot, because the same point may be received again and would then need the name.
                     name = f"diverged-{each.name.removeprefix('replication-')}"
                     await self._mds.snapshots.Ungroup(
                         snapshots_pb2.UngroupRequest(snapshot=reference, name=name, labels={DIVERGED_LABEL: self.name})

@@ -3,7 +3,9 @@
 Authentication shows that an object in the store was changed, but not that it was removed. With these records, a backup
 that vanishes is noticed (see `missing_backups`). They also tell how much of the store each namespace uses.
 
-Each *series*, which is the set of backups of one volume, has one record. The collector rebuilds lost records.
+Each *series*, which is the set of backups of one volume, has one record. The *collector* makes a daily pass over the
+store, and calls `record_pass` for each series, which also rebuilds lost records. A *header* describes one backup.
+Headers are stored without the *manifest*, the label that holds the record of the backup's PVC.
 """
 
 import asyncio
@@ -35,8 +37,8 @@ class SeriesRecord(msgspec.Struct, frozen=True, kw_only=True):
         missing: When each backup that has vanished was found to be missing, in milliseconds since 1970.
         claim: The newest of the backups that name the namespace of a PVC, if there is one.
         stored_bytes: The size of the series at the collector's last pass, plus what backups have uploaded since.
-        excess: The backups that were made while the namespace was over its limit, with the seconds for which it has
-            stayed so (see `namespace_limit`).
+        excess: The backups that were made while the namespace was over its limit on backup space, each with the seconds
+            for which the namespace has stayed over it since. `namespace_limit` uses that age to delete them.
     """
 
     store: str
@@ -125,7 +127,7 @@ class BackupRecords:
         await self._change(series, lambda record: _with_added(replace(record, stored_bytes=stored_bytes), headers))
 
     async def age_excess(self, series: str, seconds: float | None) -> Mapping[str, float]:
-        """Add `seconds` to the ages in `SeriesRecord.excess`, and return those. None makes the backups ordinary."""
+        """Add `seconds` to the ages in `SeriesRecord.excess`, and return those. None clears `excess` instead."""
 
         def change(record: SeriesRecord) -> SeriesRecord:
             ages = {} if seconds is None else {key: age + seconds for key, age in record.excess.items()}
@@ -152,6 +154,8 @@ class BackupRecords:
         await self._change(series, change)
 
     async def _change(self, series: str, change: Callable[[SeriesRecord], SeriesRecord | None]) -> SeriesRecord | None:
+        """Apply `change` to a series' record in etcd and in memory. A record without backups is deleted."""
+
         async def store() -> SeriesRecord | None:
             async with self._lock:
                 records = await self._load()

@@ -1,10 +1,13 @@
 """Keep the data of a running restore in the store, even if another cluster deletes its backup.
 
+The *store* is the backup target. A backup's *index* lists the objects with its data, and a *series* is the set of
+backups of one volume. Each cluster runs a *collector*, which deletes the objects that nothing lists any more.
+
 Several clusters can share a store, and none knows the tasks of the others. A restore therefore stores a *hold*, which
 is its own copy of the backup's index. It reads from that copy, and every collector keeps the objects that it lists.
 
-The hold is *renewed* each day, and deleted when the restore has ended. If its cluster is lost, the renewals stop, and
-the collectors of the other clusters eventually delete it (see `collector`).
+The hold is *renewed* each day with an empty object named `<hold>-<day>`, and deleted when the restore has ended. If its
+cluster is lost, the renewals stop, and the collectors of the other clusters eventually delete it (see `collector`).
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -62,7 +65,9 @@ class RestoreHolds:
         self._unwritten: dict[Restore, bytes] = {}
         """The holds that the store has refused. A restore must also work from a full or read-only store."""
         self._renewed_on: dict[Restore, int] = {}
+        """The day of each hold's last renewal, counted from 1970."""
         self._released: set[Restore] = set()
+        """The ended restores whose holds have been deleted, so that `maintain` does not delete them again."""
 
     def list_running(self) -> set[Restore]:
         return {Restore.of(task) for task in self._table.tasks.values() if task.kind == "restore" and not task.ended}
@@ -78,7 +83,7 @@ class RestoreHolds:
         try:
             data = self._unwritten.get(restore) or await repository.download_index(restore.backup)
         except (NotFound, *UNREADABLE):
-            # The first answer about the hold may have been wrong.
+            # The backup's own index is unusable too. Ask for the hold again, in case the store wrongly denied it.
             with suppress(NotFound, *UNREADABLE):
                 return await repository.read_hold(restore.backup, restore.hold, is_expected=True)
             raise
@@ -100,7 +105,7 @@ class RestoreHolds:
                 await self._attempt(self._renew(restore, day))
         recorded = {Restore.of(task) for task in self._table.tasks.values() if task.kind == "restore"}
         self._released &= recorded - running
-        # The record of a task may expire before its hold could be deleted.
+        # A task's record may expire before its hold could be deleted, so include the holds known only from memory.
         if ended := recorded.union(self._renewed_on, self._unwritten) - running - self._released:
             await self.release(ended)
 

@@ -3,8 +3,18 @@
 That site reads this cluster's replications and backups, so they are encrypted with a key that it has. The records
 outlast a restart, after which a backup may finish before the other site's state has been read again.
 
-A key is *retired* once both sites have it and neither uses it. It may have leaked, and its holder could then forge a
-state that lists no other key. A replication therefore never returns to a retired key.
+Each site publishes a *state* in the shared bucket, which lists the *fingerprints* (hashes) of the keys in its keyring.
+A site encrypts with its *active* key if the other site has that too, and otherwise with the newest key that both have.
+`find_shared_key` makes this choice, and returns the active key if they share none.
+
+A key is *retired* once both sites have it and neither uses it. An old key may have leaked, and an attacker could use it
+to forge a state that lists only that key, so that this site would encrypt with it again. A replication therefore never
+returns to a retired key. For example, in a rotation from key A to key B:
+
+    This site has   The other has   This site uses   Retired
+    A               A               A                none
+    B (active), A   A               A                none
+    B (active), A   B (active), A   B                A, once the other site's state is encrypted with B
 """
 
 import asyncio
@@ -58,6 +68,7 @@ class SiteKeys:
         """Record what the other site's state says about its keys, retire the unused ones, and return the record."""
         previous = (await self._load()).get(replication)
         keys = PeerKeys(fingerprints, in_use, previous.retired if previous else ())
+        # This site's active key is not retired here, even if it is not in use yet.
         unused = set(fingerprints) - keys.find_needed(keyring) - {keyring.fingerprints[keyring.active]}
         # Only keys that this site has too can be retired, and they are forgotten when they leave its keyring.
         retired = unused.union(keys.retired).intersection(keyring.fingerprints.values())

@@ -89,12 +89,14 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
         flatten: Whether the REST user has asked to make the new volume independent by copying the data that it shares.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
-        restored_ms: When the cluster's metadata had last been restored as the task began. A volume is built under a
-            temporary path and then renamed, and a later restore can undo the rename of a volume that is already in
-            use. If this time changes, the task therefore neither overwrites nor deletes its volume.
-        rescued_epoch: That of the snapshot that the request has named, as the task began. A user may choose a snapshot
-            from before a rescue, but no other rescue may affect what the task reads. In a restore, it is that of the
-            target volume when the last check of all its blocks began.
+        restored_ms: The time of the last restore of the cluster's metadata before the task began. A task builds its
+            volume under a temporary path and then renames it. A later restore of the metadata can undo that rename
+            although the volume is already in use. If the time has changed, the task therefore neither overwrites nor
+            deletes its volume.
+        rescued_epoch: Lets the task notice a *rescue*, in which a volume continues from a minority of its replicas and
+            may lose writes. Each rescue gives the volume a new `rescued_epoch`. A backup or copy keeps the value that
+            the requested snapshot had when the task began, and fails if another rescue affects that snapshot. A restore
+            keeps the value that its target volume had when the last check of all its blocks began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
         problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
     """

@@ -1,5 +1,9 @@
 """Copy all the data of a backup into the volume of a restore, and give way to the reads that wait for data.
 
+An *instant* restore makes its volume usable before the data is copied. When a client reads a block that is still
+missing, the `Fetcher` downloads it at once, and the read waits. `fetcher.fetched_at` has the pieces that it has
+restored, and `context.fetched_at` is when a read last waited for a fetch.
+
 A block is *unrestored* until it is first written, by this copy or by an application. The chunkservers know which blocks
 those are, and report them as a bitmap (*mask*) for each chunk. The copy keeps no record of its own, and in an instant
 restore retries after every error. In a *staged* restore, whose volume is not in use yet, it raises the error instead.
@@ -57,6 +61,7 @@ class BackgroundCopy:
         """Copy from the backup until no unrestored block is left in the segments whose bits are set in `segments`."""
         run = self._run
         backoff = Backoff(0.2, 30.0)
+        # For example, 0b101 becomes [0, 2].
         indexes = [index for index, bit in enumerate(reversed(f"{segments:b}")) if bit == "1"]
         # A pass skips pieces that it believes to be restored, and only the copysets know for certain. So the restore is
         # complete only when a pass finds nothing to copy.
@@ -109,6 +114,7 @@ class BackgroundCopy:
         try:
             while True:
                 started = clock.monotonic()
+                # Top up the running batches: to as many as the service can run, or to just one while reads wait.
                 width = self._context.peers.capacity if self._is_quiet() else 1
                 for batch in itertools.islice(batches, max(0, width - len(running))):
                     running[tasks.spawn(self._restorer.restore(batch, is_background=True))] = batch[0]
@@ -122,6 +128,7 @@ class BackgroundCopy:
                     first_loss = first_loss or next(iter(losses.values()), None)
                 if first_loss is not None and not self._run.task.instant:
                     raise first_loss
+                # Batches end in any order, so report progress only up to the first one that is still running.
                 await self._advance_to(next(iter(running.values()), next_piece) * PIECE_BYTES)
                 await self._give_way_to_reads(_PAUSE_FACTOR * (clock.monotonic() - started))
         finally:

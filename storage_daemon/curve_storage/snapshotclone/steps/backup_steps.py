@@ -3,6 +3,10 @@
 A backup shares the packs (objects with data) of its *parent*, the closest other backup of the same volume. While it
 runs, its *checkpoint* records what it has uploaded. It becomes visible when its *index* is written, which comes last.
 
+Only a few backups upload at a time, so they take *turns*. When a backup must give way to another, it writes its
+checkpoint and raises `TurnEnded`. A pack is *retired* if the new backup would use only a small part of it. That part is
+uploaded again, because only whole packs can be deleted.
+
 A *series* is the set of backups of one volume. The *collector* is the background task that deletes the packs that no
 backup uses. A *deposed* instance of the service has lost its leadership, and stops when it next saves its task.
 """
@@ -43,6 +47,7 @@ async def upload(source: Source, run: TaskRun) -> None:
                 async with run.upload_turn():
                     # An earlier attempt may have been interrupted after it had written the index.
                     index = await _read_own_index(run) or await _upload_new_backup(source, run)
+        # Record the finished backup. An *excess* one was admitted although its namespace is over its limit.
         await run.context.records.add(index.header, is_excess=run.task.is_excess)
         await run.save(source=index.header)
 
@@ -154,6 +159,7 @@ async def _create_uploader(run: TaskRun) -> Uploader:
         await run.save(parents=(*run.task.parents, parent.header.id))
 
     unusable = await _find_unusable_packs(run, parent, checkpoint)
+    # The listing does not show damage within packs. This reads a sample of the parent's packs, and adds the bad ones.
     unusable = await parent_check.find_unusable(run, parent, unusable)
     return Uploader(run, parent, checkpoint, unusable)
 
@@ -191,6 +197,7 @@ def _distance(own: BackupHeader, other: BackupHeader) -> int:
     if own.filesystem:
         # The IDs of file system snapshots are random.
         return abs(other.created_ms - own.created_ms)
+    # A volume's snapshots have rising sequence numbers.
     return abs(other.sn - own.sn)
 
 

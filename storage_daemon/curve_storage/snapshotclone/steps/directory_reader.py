@@ -5,6 +5,10 @@ extended attribute or an *extent*, which is a range of a file.
 
 The pages that this module yields are batches of items, each of which the restore sends to the metaservers as one
 command. They are unrelated to the pages of a backup's index.
+
+In a page, each extent becomes a *slice*, the file system's record of a written range. A small slice contains its data
+(it is *inline*). The data of any other stays in `PageBuilder.objects`, and the restore gets it with `read_object` and
+uploads it before it asks for the next page. A *partial* restore continues even if the backup has lost some file data.
 """
 
 import stat
@@ -73,6 +77,7 @@ class DirectoryReader:
     async def _take(self, extent: Extent) -> bytes:
         """Return the data of the next extent."""
         data = bytearray()
+        # For each damaged object of the backup (the `where` of its error), the range of the file that it has lost.
         lost_by_object: dict[str, range] = {}
         for span in await self._stream.take(extent.length):
             content = span.content
@@ -94,6 +99,7 @@ class DirectoryReader:
         """Return the path of an extent's file, whose inode precedes it directly."""
         names = []
         inode = self._file
+        # Walk up to the top directory, which has the index 0.
         while inode is not None and inode.index:
             names.append(inode.name.decode(errors="replace"))
             inode = self._directories.get(inode.parent)

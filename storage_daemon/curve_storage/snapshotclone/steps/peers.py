@@ -1,7 +1,12 @@
 """Keep track of the other instances of the service, to which the active instance hands `transfers`.
 
-The *peers* are the other candidates of the election. Each has its own slots and rate limit, which the active instance
-enforces. A peer whose transfer fails is *suspended*, and gets no work for a while.
+The instances of the snapshotclone service elect an *active* one, which runs all backups and restores. The other
+candidates are its *peers*. A *transfer* is one upload or download of a part of a backup, and is safe to repeat.
+
+For each transfer, the caller uses `Peers.choose` to pick a peer or itself. The active instance limits each peer's
+concurrent transfers (its *slots*) and bytes per second. A peer whose transfer fails is *suspended*, and gets no work
+for a while. The caller then repeats the transfer itself. If that fails too, the peer was not at fault, and the caller
+ends the suspension.
 """
 
 import asyncio
@@ -47,10 +52,12 @@ class Peer:
         self.load = 0
         self._address = address
         self._clock = clock
+        # The version and the backup target, on which both instances must agree. Each request carries them.
         self._setup = transfers.describe_setup(config)
         self._slots = TransferSlots(config.parallel_chunks)
         self._rate_limit = TokenBucket(config.bytes_per_second, clock.monotonic())
-        # Only `call_instance` is used, which keeps a connection to any address and follows renewed certificates.
+        # The peer is not an MDS. This client is used only for `call_instance`, which keeps a connection to any address
+        # and follows renewed certificates.
         self._client = MdsClient([address], tls=config.tls)
         self._suspended_until = float("-inf")
 
@@ -65,7 +72,11 @@ class Peer:
         await self._client.close()
 
     async def perform[T](self, transfer: transfers.Transfer, result: type[T], size: int, state: TransferState) -> T:
-        """Have this peer transfer `size` bytes within its limits. Raise CurveError if the result is not known."""
+        """Have this peer transfer `size` bytes within its limits. Raise CurveError if the result is not known.
+
+        The reply is decoded as the type `result`. `state` says whether the backup or restore is urgent or slow, which
+        affects when it gets a slot.
+        """
         self.load += 1
         try:
             async with self._slots.hold(state, lambda: self._take_tokens(size)):
@@ -77,6 +88,7 @@ class Peer:
             self.load -= 1
 
     def _take_tokens(self, size: int) -> float:
+        """Count `size` bytes against the rate limit, and return the seconds to wait before sending them."""
         return 0.0 if self.is_suspended else self._rate_limit.take(size, self._clock.monotonic())
 
     async def _call[T](self, transfer: transfers.Transfer, result: type[T]) -> T:
@@ -100,7 +112,8 @@ class Peer:
         return decoded
 
     async def _send(self, request: bytes) -> bytes:
-        # gRPC cancels the calls of a connection that is closed. A task of its own keeps that from ending the caller.
+        # When `Peers.update` closes the connection, gRPC cancels the call. The call runs in a separate task, so that
+        # the caller gets Unavailable instead of being cancelled too.
         call = asyncio.ensure_future(
             self._client.call_instance(self._address, transfers.METHOD, request, transfers.TIMEOUT_SECONDS)
         )

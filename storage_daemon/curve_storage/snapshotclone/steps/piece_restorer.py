@@ -7,6 +7,9 @@ A block of the volume is *unrestored* until it is first written. A *fill* is a w
 blocks, so it never overwrites the application's data, and may be repeated or arrive late. A piece is *lost* if the
 backup has no intact copy of it. It stays unrestored, unless the user has requested a *partial* restore, which fills it
 with zeros. The same applies to the *bad blocks* of a piece, which could not be read when the backup was made.
+
+Pieces are restored for the *background* copy of the whole volume, or for a read that waits for them. Only the former is
+rate-limited, and can be handed to a *peer*, which is another instance of the service.
 """
 
 import asyncio
@@ -147,6 +150,7 @@ class PieceRestorer:
                 return await download()
 
         async def download_on(peer: Peer) -> Losses:
+            # Each attempt of an upload has encrypted its *packs*, the objects that hold the blobs, with its own key.
             attempts = {attempt_of(blob.pack) for each in pieces for blob in each.blobs}
             fill = Fill(
                 volume_id=self._run.task.volume_id,
@@ -161,6 +165,7 @@ class PieceRestorer:
 
         # A peer would restore the zeros that stand for bad blocks as if they were data.
         has_bad_blocks = any(each.lost for each in pieces)
+        # This chooses the least busy instance, and falls back to `download_here` if a peer fails.
         return await self._run.share(size, here=download_here, on_peer=None if has_bad_blocks else download_on)
 
     async def _restore_around_bad_blocks(self, piece: Piece, content: bytes) -> bytes | Corruption:

@@ -10,6 +10,8 @@ A *task* is the record in etcd of a backup, restore or copy, which runs as a seq
 
 A backup or copy reads from a snapshot. Unless the request names one, the task has a *temporary* snapshot, which it
 deletes afterwards. The CSI driver may have taken (*reserved*) that snapshot in advance.
+
+One instance of the service runs all tasks. It can hand single transfers to the other instances, its *peers*.
 """
 
 import asyncio
@@ -192,7 +194,8 @@ class TaskRun:
         try:
             return await here()
         except CurveError:
-            # The cause lies with the task or the storage, so the peer can still serve other tasks.
+            # A peer is suspended when its transfer fails. The transfer has failed here too, so the cause lies with the
+            # task or the storage, and the peer can serve other tasks again.
             if peer:
                 peer.end_suspension()
             raise

@@ -1,5 +1,13 @@
 """Perform the `transfers` that the active instance hands to this one.
 
+One instance of the snapshotclone service is *active*, and runs the backups and restores. A backup divides its data into
+*pieces* of 256 KiB, and stores them in large objects, the *packs*, in the backup target (the `repository`). There are
+two kinds of *transfer*:
+
+- An `Upload` reads pieces from a snapshot of a volume or a file system, and stores them in new packs. It skips those
+  whose content is among the `known` pieces. `attempt` identifies one run of the backup.
+- A `Fill` downloads pieces of a backup, and writes them to the blocks of a volume that are not restored yet.
+
 Nothing is retried or recorded here. After any error, the active instance performs the transfer itself, and only then
 decides what the error means for its task.
 """
@@ -91,7 +99,11 @@ class _Handles:
 
 
 def _reunite_slices(source: FilePieces) -> None:
-    """Make the decoded parts of one slice refer to the same object again, so that they are read together."""
+    """Make the decoded parts of one slice refer to the same object again, so that they are read together.
+
+    A *slice* is one written range of a file, and a piece's `origin` lists the parts of slices that it consists of.
+    Decoding the request has given each part its own copy of its slice (`item`).
+    """
     slices: dict[bytes, TreeSlice] = {}
     for piece in source.pieces:
         piece.origin[:] = [
@@ -123,7 +135,7 @@ class TransferWorker:
         transfer = msgspec.msgpack.decode(request.transfer, type=transfers.Transfer)
         work = self._upload(repository, transfer) if isinstance(transfer, Upload) else self._fill(repository, transfer)
         try:
-            # The handler of a call continues after its caller has given up.
+            # This handler is not cancelled when its caller gives up, so it needs a timeout of its own.
             async with asyncio.timeout(transfers.TIMEOUT_SECONDS):
                 return pb.TransferReply(result=msgspec.msgpack.encode(await work))
         except TimeoutError:
@@ -142,7 +154,7 @@ class TransferWorker:
             content = Content.FILE_DATA
             open_source = partial(self._open_filesystem, source)
             _reunite_slices(source)
-        # An attempt reads one snapshot, so a handle never serves a request that means another.
+        # The attempt can be the key of the open snapshot, because all its requests read the same one.
         async with self._handles.use(upload.attempt, open_source) as read:
             pieces = await NewPieces(packs).read_and_store(content, source.pieces, read, known)
         if any(piece.lost for piece in pieces):

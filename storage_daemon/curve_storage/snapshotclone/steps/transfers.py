@@ -1,11 +1,15 @@
 """The transfers that the active instance hands to the other instances, and their results.
 
+One instance of the snapshotclone service is *active*, and runs the backups and restores. A backup divides its data into
+numbered *pieces* of 256 KiB, and appends them to large objects, the *packs*. Its *index* tells where they are. Only the
+backups of one volume, a *series*, share packs. A `SourcePiece` has yet to be read, and a `Piece` is stored in a pack.
+
 A transfer carries everything that is needed to perform it, and decides nothing. It is harmless whenever it arrives, so
 it needs no fencing, and the active instance can repeat it without knowing what became of it:
 
 - An `Upload` writes only packs with IDs that are reserved for this one request. A backup refers to them only if the
   active instance receives the result. Otherwise they are unused objects, which the collector deletes.
-- A `Fill` changes only blocks that are still unrestored (see `wire.restores`).
+- A `Fill` changes only blocks that are still unrestored (see `wire.restores`), so it cannot overwrite newer data.
 
 Instances share work only if they run the same version, so these messages can change with any release.
 """

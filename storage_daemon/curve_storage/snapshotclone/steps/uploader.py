@@ -11,7 +11,11 @@ Work is avoided at three levels:
 3. A piece that was read is shared if equal content is stored. `NewPieces` uploads only the remaining ones.
 
 The pieces that must be read are divided into *batches*. This instance collects its batches in full packs. It hands
-others to its *peers*, the other instances, which write a pack for each.
+others to its *peers*, the other instances, which write a pack for each. The *width* is the number of batches that this
+backup may transfer at a time. Batches of earlier pages go first, because pages enter the index in order.
+
+The list of a page's pieces (its *listing*) is stored in a pack too. Backups upload in *turns*: after each checkpoint, a
+backup may have to give its upload slot to a waiting one, and later continues with a new `Uploader`.
 """
 
 import asyncio
@@ -183,15 +187,16 @@ class Uploader:
         """Return how many batches this backup may transfer at a time, which is its share of all instances' slots."""
         context = self._run.context
         capacity = context.peers.capacity
+        # A backup that is stuck or is retrying after an error holds another kind of slot, and gets no share here.
         backups = sum(slot.kind == "normal" for slot in context.uploads.held)
-        # With two, a backup reads one batch while it uploads another.
+        # With a width of at least two, a backup reads one batch while it uploads another.
         return max(min(2, capacity), math.ceil(capacity / max(1, backups)))
 
     def _has_enough_work(self) -> bool:
         """Return whether so many pages are in progress that the first must finish before another starts."""
         limit = 2 * self._get_width()
-        # Even a page with many batches needs a successor, to follow its last ones without a pause. Each page of a
-        # directory takes several MiB of memory.
+        # Two pages are enough if they have many batches: the second keeps the transfers busy while the first finishes.
+        # A backup of a directory is also limited to two, because each of its pages takes several MiB of memory.
         has_large_pages = self._unfinished_batches > limit or bool(self._index.header.filesystem)
         return len(self._started) >= (2 if has_large_pages else limit)
 
@@ -200,7 +205,8 @@ class Uploader:
 
     async def _checkpoint_if_due(self) -> None:
         if self._is_checkpoint_due():
-            # A turn that ended without recorded progress would be repeated forever.
+            # `count_checkpoint` may raise TurnEnded. A turn that ended without recorded progress would be repeated
+            # forever.
             has_progress = self._stores_checkpoints and self._new.has_stored_any
             await self.write_checkpoint()
             if has_progress:
@@ -221,6 +227,7 @@ class Uploader:
         # The pages of a directory have mostly the same neighbours in the parent, which should be read only once.
         async with self._matching if self._index.header.filesystem else nullcontext():
             found = await self._earlier.match(started.source)
+        # `found` is the earlier page if this one is unchanged, and otherwise the pieces that it may share.
         started.page = await self._build(started, reader, found) if isinstance(found, KnownPieces) else found
 
     async def _build(self, started: _PageInProgress, reader: PieceReader, known: KnownPieces) -> Page:
@@ -254,6 +261,7 @@ class Uploader:
 
         async def store_here() -> None:
             async with self._own_batches:
+                # With holes, the rate limit is charged afterwards, and only for the pieces that had data (`blobs`).
                 async with run.within_limits(0 if reader.lists_holes else size):
                     stored = await self._new.read_and_store(started.source.content, sources, reader.read, known)
                     started.pieces.update(zip(batch, stored, strict=True))
@@ -277,9 +285,10 @@ class Uploader:
 
         # The metadata of files is already in this instance's memory, so a peer would have nothing to read.
         is_readable_by_peer = started.source.content is not Content.FILE_METADATA
-        # A peer's rate limit is charged in advance.
+        # A peer's rate limit is charged in advance, so holes would count as data there.
         can_use_peer = is_readable_by_peer and size >= MIN_SHARED_BYTES and not reader.lists_holes
         async with self._batches.hold((started.position,)):
+            # This chooses the least busy instance, and falls back to `store_here` if a peer fails.
             await run.share(size, here=store_here, on_peer=store_on if can_use_peer else None)
         self._unfinished_batches -= 1
         # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.

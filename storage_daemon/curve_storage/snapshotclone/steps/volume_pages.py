@@ -93,6 +93,8 @@ async def _list_pieces(reader: SnapshotReader, indexes: list[int]) -> list[Volum
             if written_blocks:
                 number = chunk.index * _PIECES_PER_CHUNK + position
                 tag = chunk.tags[position * PIECE_TAG_BYTES : (position + 1) * PIECE_TAG_BYTES]
+                # A tag changes only with its own piece, so the identity leaves out the chunk's version (0 in `prefix`).
+                # Without a tag, any change of the chunk changes the identities of all its pieces.
                 identity = (prefix + tag if tag else _identity_of(chunk)) + bytes([position])
                 pieces.append(SourcePiece(number=number, size=PIECE_BYTES, identity=identity, origin=written_blocks))
     return pieces
@@ -106,8 +108,10 @@ async def read_pieces(reader: SnapshotReader, pieces: Sequence[VolumePiece]) -> 
         start = written_start(group[0].origin)
         end = (len(group) - 1) * PIECE_BYTES + written_end(group[-1].origin)
         group_offset = group[0].number * PIECE_BYTES
+        # `salvage` returns zeros for the blocks that cannot be read, and lists them in `lost`.
         salvaged = await salvage(reader.read, group_offset + start, end - start)
         data = bytes(start) + salvaged.data
+        # Bit n is set if the group's block n is lost. Each piece gets its part of this bitmap.
         lost_in_group = sum(1 << (block.start - group_offset) // BLOCK_SIZE for block in salvaged.lost)
         for offset in range(0, end, PIECE_BYTES):
             content = data[offset : offset + PIECE_BYTES].ljust(PIECE_BYTES, b"\0")

@@ -2,7 +2,7 @@
 
 The volume is filled at a staging path and renamed when it is complete. Every request that could harm it names the
 staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. The late writes of a
-copy are fenced like those of any previous writer. A restore uses the fills of `instant_restore`, which need no fencing.
+copy are fenced like those of any previous writer. A restore writes through `instant_restore`, which needs no fencing.
 
 Each step can be repeated after an interruption at any point.
 
@@ -11,6 +11,9 @@ to give it its final path. The *cursor* of a copy is the first chunk that remain
 
 A *task* is the record of the job in etcd, and a *run* is its execution by this instance. A *term* is one instance's
 period of leadership.
+
+In a *rescue*, disks are declared lost, and a volume continues from replicas that may lack acknowledged writes. That
+fences its writer and gives it a new `rescued_epoch`, which is 0 for a volume that was never rescued.
 
 `clone` and `flatten` serve the *lazy* clones of the REST interface instead, which share their source's data until they
 are *flattened* by copying it. The MDS makes those, so they are not staged.
@@ -117,7 +120,7 @@ async def fill_from_snapshot(run: TaskRun) -> None:
                 await _write(volume, index * CHUNK_SIZE, data)
 
             remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
-            # A rescue fences the writer, so the step starts again. This check spares it the rest of the copy.
+            # A rescue makes this step start again. Fail now, because `publish` would reject the volume anyway.
             await _check_target_not_rescued(run)
             await run.transfer(remaining, sum(sizes.values()), copy_chunk)
 
@@ -204,7 +207,8 @@ async def publish(run: TaskRun) -> None:
     # trash is not skipped: its `original_path` matches, and the requests below fail the task with NotFound.
     if staged.path in (volume.path, volume.original_path):
         await _fence_and_release(run)
-        # The fence has waited for any rescue, whose report could not name the volume's PVC and may have been accepted.
+        # The fence has waited for any running rescue. The report of a rescue cannot name the PVC of a staged volume, so
+        # an administrator may have accepted the loss unknowingly. The task must therefore notice it.
         await _check_target_not_rescued(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
         # A caller such as the CSI driver does not see the task's problems, so the volume itself must show the loss.

@@ -3,6 +3,8 @@
 A *piece* is the unit that a backup stores, and a *page* is a group of pieces. The *identity* of a piece changes
 whenever its content may have changed, and is known without reading the data. The tree arrives as a sequence of *items*:
 inodes, links, extended attributes and slices. It leaves as two streams of pieces, one for metadata and one for data.
+A *slice* is the record of one written range of a file. A piece's `origin` is what the upload needs to get its content:
+the encoded items of a metadata piece, or the parts of slices from which a data piece is read.
 
 A backup shares a piece with the previous one only if both have cut it in the same places, so a cut must not depend on
 what came before it. Large files are cut at fixed offsets. Small things are packed together, and `is_boundary` decides
@@ -60,7 +62,8 @@ class _MetadataStream:
         encoded = self._encoder.encode(item)
         self._items.append(encoded)
         self._size += len(encoded)
-        # Equal items are common. Without a minimum size, each of them would end a piece if one does.
+        # Many items have the same encoding, and so the same hash. If that hash is a boundary, each of them would become
+        # a tiny piece without this minimum size.
         if self._size < _METADATA_PIECE_BYTES // 8:
             return
         is_too_large = self._size >= 8 * _METADATA_PIECE_BYTES
@@ -102,7 +105,7 @@ class _DataStream:
         # The inode number and the offset remain the same when the run is overwritten or other files are added.
         position_hash = hash63(_TWO_NUMBERS.pack(first.item.ino, first.start))
 
-        # A full-size run must be a piece of its own, so it ends the open piece here and its own one below.
+        # A full-size run must be a piece of its own, so a piece ends both before it (here) and after it (below).
         if self._open is not None and (is_full_size or self._open.size + length > MAX_PIECE_BYTES):
             yield from self.end_piece()
         if self._open is None:
@@ -148,7 +151,7 @@ class Packer:
 
     def finish(self) -> Pages:
         """Yield the remaining pages, after the whole directory tree has been added."""
-        # Each of these can add to what the later ones end.
+        # The order matters: ending a chunk adds to the open pieces, and ending a piece adds to the open page.
         yield from self._end_chunk()
         yield from self._data.end_piece()
         yield from self._metadata.end_piece()

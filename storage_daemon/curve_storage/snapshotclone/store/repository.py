@@ -146,6 +146,9 @@ class Repository:
     Attributes:
         known: The cached list of the backups, with the headers that have been read. Its `refusals` are the errors of
             indexes that are intact but need another key or a newer version. A new `sealer` makes them be read again.
+        missing: Decides whether an object is really missing, because a failing store can answer "not found" for a
+            while. `missing.read` repeats a request until that answer has lasted for `missing_seconds`, and raises
+            NotFound if a listing lacks the object too. `check_unlisted` raises Unavailable if it is still listed.
     """
 
     def __init__(
@@ -179,6 +182,7 @@ class Repository:
         `series` limits them to the backups of one volume. `name` excludes those that are known to have another name.
         In a store with thousands of backups, changes by other processes take up to some minutes to appear.
         """
+        # `renew` starts a listing of `index/` if one is due, and returns it if `known` is too old to be used meanwhile.
         if listing := self._listing.renew():
             await asyncio.shield(listing)
         return self.known.select(series, name)
@@ -459,14 +463,15 @@ class Repository:
                 suspects.append(pack)
             if DAMAGED + name in objects:
                 unusable.add(pack)
-        # All are requested before any is waited for, so that many missing packs take no longer than one.
+        # `probe_pack` waits until "not found" has lasted for some time. Start that period for all suspects now, so that
+        # many missing packs take no longer than one.
         for pack in suspects:
             try:
                 with suppress(Corruption):
                     await self._get(_pack_path(index, pack), 0, 1)
             except NotFound:
                 self.missing.note_not_found(_pack_path(index, pack))
-        # The listing may be wrong.
+        # The listing may be wrong, so a suspect is unusable only if reading it confirms that.
         return unusable | {pack for pack in suspects if pack not in unusable and not await self.probe_pack(index, pack)}
 
     async def probe_pack(self, index: Index, pack: bytes) -> bool:
@@ -585,6 +590,7 @@ class Repository:
         return await list_directory(self._store, directory, self._timeout)
 
     async def _is_listed(self, name: str) -> bool:
+        # A listing begins after the given name, so pass one that sorts shortly before this object's.
         page = await self._limited(self._store.listing(name[:-1], directory=name.partition("/")[0]))
         return any(listed == name for listed, _ in page)
 

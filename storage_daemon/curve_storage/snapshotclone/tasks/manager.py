@@ -6,7 +6,8 @@ there. The task that creates or deletes a backup has the backup's ID. All other 
 
 A task's `source` describes the backup, volume or quota directory that it reads. `source.filesystem` is set for a quota
 directory. `source.sn` is the number of its snapshot, or 0 while the task has yet to take one. `user` is set only for
-requests through the REST interface.
+requests through the REST interface. `rescued_epoch` lets a task notice that its volume has meanwhile continued from a
+minority of its replicas, and may have lost writes.
 """
 
 import asyncio
@@ -102,6 +103,7 @@ class Manager:
         # A backup that has vanished may be recovered, and a restore continues if its backup is deleted.
         restoring = [task.source for task in self.runner.list_tasks() if task.kind == "restore" and not task.ended]
         missing = [header for header, _ in await self.context.records.list_missing()]
+        # The dictionaries map each backup's ID to its master key, so that no backup is counted twice.
         backups = Counter(({each.id: each.key for each in restoring + missing if each.key} | keys).values())
         manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
         readable = [each for each in manifests if not isinstance(each, CurveError)]
@@ -166,6 +168,8 @@ class Manager:
                 )
                 # With this lock, each request of a namespace sees the tasks of the earlier ones.
                 async with self.context.lock(f"namespace {source.labels.get(NAMESPACE_LABEL)}"):
+                    # A namespace that is over its limit on backup space still gets one *excess* backup of each PVC a
+                    # day. `admit` returns True for such a backup, and raises for any further one.
                     is_excess = not request.ignore_limit and await self.namespace_limit.admit(source)
                     await self._submit(replace(task, is_excess=is_excess))
             # A request that names no snapshot matches any backup of this name.
@@ -185,7 +189,8 @@ class Manager:
     async def delete_backup(self, reference: str) -> Task:
         """Start or return the task that deletes a backup. Raise InUse while another task is reading the backup."""
         backup = await self.catalog.find(reference)
-        # An instant restore that has lost its task still needs the backup, and must be found by the check below.
+        # An instant restore, whose volume is already in use, needs the backup even if its task was lost. This creates
+        # such tasks again, so that the check below finds them.
         await self.instant_restores.resume()
         # `_submit` takes the same lock, so no task can start to read the backup between the check and the deletion.
         async with self.context.lock(f"use of {backup.id}"):

@@ -98,6 +98,8 @@ class NamespaceLimit(ScrapeCollector):
         used = _count_bytes(records.values())
         if not await self._is_over_limit(used, volumes):
             return False
+        # The namespace is over its limit. This PVC gets an excess backup if it has had no backup in the last day, and
+        # if that day's excess backups, with this one, cover no more than the total size of the existing PVCs.
         size = sum([await self._get_size(key, each) for key, each in volumes.items()])
         recent = self._list_recent(tenant, records)
         excess_bytes = sum([await self._get_excess_size(key, each) for key, each in recent.items() if each])
@@ -160,17 +162,21 @@ class NamespaceLimit(ScrapeCollector):
         self._samples += [_OVER.sample(namespace in over_limit, namespace) for namespace in used_bytes]
 
     async def _check_tenant(self, used: int, records: Mapping[str, SeriesRecord], seconds: float) -> bool:
-        """Age or keep the excess backups of a namespace. Return whether it has PVCs and is over its limit."""
+        """Add `seconds` to the age of a namespace's excess backups, and delete those that have expired.
+
+        Return whether the namespace has PVCs and is over its limit.
+        """
         volumes = {key: each.claim for key, each in records.items() if each.claim}
         is_over = await self._is_over_limit(used, volumes)
         for series, newest in volumes.items():
-            # Once the namespace is within its limit, its excess backups are ordinary ones.
+            # Once the namespace is within its limit, its excess backups become ordinary ones: None clears their ages.
             ages = await self._context.records.age_excess(series, seconds if is_over else None)
             expired = {backup_id for backup_id, age in ages.items() if age >= EXCESS_SECONDS}
+            # The size is 0 if the PVC has been deleted. An existing PVC keeps its newest and its last intact backup.
             if expired and await self._get_size(series, newest):
                 expired -= {newest.id, _find_last_intact(records[series])}
             for backup_id in sorted(expired):
-                # A restore can take very long, and the next check tries again.
+                # A restore that is reading the backup can take very long, so leave the backup to the next check.
                 with suppress(InUse):
                     await self._delete_backup(backup_id)
                     log.warning("deleting a backup that exceeds the limit of its namespace", backup=backup_id)

@@ -320,7 +320,8 @@ class TaskRunner(ScrapeCollector):
                     raise
                 log.error("cannot clean up after a task; removing its record anyway", task=task.id, error=str(error))
         if task.kind == "restore":
-            # A hold that remains is freed by the collectors in the end.
+            # A restore's *hold* keeps the data of its backup in the store. If it cannot be released now, the collector
+            # deletes it once it has not been renewed for a long time.
             with suppress(CurveError):
                 await self._context.holds.release({Restore.of(task)})
         await self._remove(task)

@@ -24,7 +24,13 @@ from curve_storage.snapshotclone.store.format import BackupHeader
 
 
 class VolumeSource(NamedTuple):
-    """The description of a volume or a snapshot, the volume's creation time, and the value for `Task.rescued_epoch`."""
+    """The description of a volume or a snapshot.
+
+    Attributes:
+        created_ms: When the volume was created, or the snapshot if its volume no longer exists.
+        rescued_epoch: The snapshot's present value, or 0 for a volume. The task keeps it in order to notice a later
+            *rescue*, in which the data continues from a minority of its replicas and may lose writes.
+    """
 
     header: BackupHeader
     created_ms: int

@@ -3,6 +3,11 @@
 The volume host never accesses the mount point or a file below it. Such a call could deadlock, because the host may have
 to start the very process that would answer it.
 
+The base class, `SupervisedProcess`, runs the *supervision loop*, which replaces the data process whenever it exits
+while `_needs_process` is true. `_supervise` starts that loop, and `_adopt` takes over the processes of an earlier
+volume host. `report` is the data process's latest status. The *keeper* holds a copy of the FUSE connection's
+descriptor, so that the connection outlives a data process.
+
 `state.served` is saved once the mount operation has succeeded, and cleared when a removal begins that cannot wait for
 the data process. A restarted volume host continues a mount that has this flag, and removes any other.
 
@@ -265,6 +270,7 @@ class FileMount(SupervisedProcess):
         found = self.find_mounts()
         # Abort the connection first. That fails all pending requests, which no process will answer any more.
         if found:
+            # The minor device number of a FUSE mount is the number of its connection.
             _major, connection = found[0].device
             fuse_abort.abort(connection)
         # A process that has released the mount is exiting by itself, and gets the time to close its files.

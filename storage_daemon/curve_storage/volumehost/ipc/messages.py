@@ -8,6 +8,14 @@ During an upgrade, a volume host talks to data processes that are older or newer
 
 The structs are converted to dictionaries, which `packet` sends. msgspec's own JSON encoder cannot be used, because it
 rejects the strings that stand for file names which are not UTF-8.
+
+The volume host replaces a data process with its *successor* in this order:
+
+1. `Prepare` goes to the old process. The successor may fence it by opening the volume, which makes its requests fail.
+   It therefore *withholds* errors from now on, and leaves those requests for the successor to run again.
+2. The successor starts and opens the volume. `WaitReady` returns once it is on *standby*. If it fails instead, `Resume`
+   goes to the old process.
+3. `Stop` goes to the old process, and then `Go` to the successor.
 """
 
 from enum import StrEnum

@@ -240,6 +240,8 @@ class DataProcess:
     async def wait_ready(self, timeout: float) -> Report:
         """Wait until the process is serving or on standby, and return its status report.
 
+        During an upgrade, the new process is on *standby*: it has opened the volume, but the old one still serves.
+
         Raises:
             DeadlineExceeded: The process did not become ready in time.
             Unavailable: The process exited without giving a reason.
@@ -279,7 +281,8 @@ class DataProcess:
         allowed = max(_STARTUP_TIMEOUT, hang_timeout)
         while self.alive:
             if self._is_exiting:
-                # A thread that drops cached pages can wait for a FUSE request that only the replacement will answer.
+                # The exit may not finish by itself. A thread that invalidates the kernel's page cache can be blocked on
+                # a FUSE request that only the next data process will answer. So wait briefly, and then return.
                 self.kill()
                 await asyncio.wait([self.exited], timeout=_EXIT_GRACE_SECONDS)
                 return

@@ -2,6 +2,10 @@
 
 It is written after the chunk files have been synced, so all effects up to its log index are on the disk. The chunk
 files may also contain later effects, which the replay of the log from index + 1 applies again.
+
+A replica can lack data, which it must then fetch from a peer: a whole *missing* chunk, or the *bad* blocks of a file.
+*Dropped* blocks are bad ones that the replica gave up on a full disk, because its peers had them. The log index after
+which such data has not changed is the one that a peer must have applied to supply it (see `missing_data`).
 """
 
 from array import array
@@ -29,7 +33,8 @@ class CopysetMeta:
         term: The term of that entry.
         chunks: The chunks that have a file.
         missing_chunks: The chunks without a file, which must be fetched from another replica.
-        since: For each missing chunk, the log index after which it has not changed, or 0 if unknown.
+        since: For each of `missing_chunks`, in the same order, the log index after which it has not changed, or 0 if
+            unknown.
         owners: For each missing chunk, the volume that first wrote it, or 0 if unknown.
         incomplete_chunks: For each file with bad blocks, its chunk ID, the log index after which its dropped blocks
             have not changed, and a bitmap of those.

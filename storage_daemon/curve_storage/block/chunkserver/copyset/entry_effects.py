@@ -9,7 +9,8 @@ other entries then arise, and `write` is always the range of that large write:
 A *mask* is a set of a chunk's blocks as an integer, in which bit `b` stands for block `b`.
 
 WRITEV is a batch of writes, and a FILL writes blocks that are restored from a backup. The INCOMPLETE variant of a
-command covers the same range, but its payload omits some blocks.
+command covers the same range, but its payload omits some blocks. Every write carries its volume's snapshot sequence
+number, `sn`. A higher number than the present one takes a snapshot, after which writes go to other files (*layers*).
 """
 
 from collections.abc import Collection
@@ -64,8 +65,9 @@ def _brings_snapshot(header: bytes, volume: int, sn: int) -> bool:
 def changed_blocks(entry: LogEntry, write: BlockRange) -> int:
     """Return the mask of the blocks that an entry can overwrite or delete in the file of the chunk `write.chunk`.
 
-    An extra bit only makes the entry wait until the large write is committed. A missing bit has a healthy replica
-    reported as corrupt.
+    When in doubt, the mask includes a block. That only makes the entry wait until the large write is committed. If the
+    mask omitted a block that the entry does change, the change would be taken for damage, and a healthy replica would
+    be reported as corrupt.
     """
     if not _is_command(entry):
         return 0
@@ -105,7 +107,7 @@ def changed_blocks(entry: LogEntry, write: BlockRange) -> int:
 def writes_only_elsewhere(header: bytes, chunks: Collection[int]) -> bool:
     """Return whether a command is a write or a discard of other chunks, so that it changes no read of `chunks`.
 
-    That includes a write to the source of a cloned chunk, because the clone reads from a snapshot.
+    This is true even if one of `chunks` was cloned from the written chunk, because a clone reads from a snapshot.
     """
     op = commands.operation(header)
     if op in _WRITES:

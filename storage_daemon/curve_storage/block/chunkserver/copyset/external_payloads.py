@@ -8,6 +8,10 @@ nothing.
 A *checkpoint* syncs the replica's files, and a restart *replays* the entries after it. A *mask* is a set of a chunk's
 blocks as an integer, in which bit `b` stands for block `b`.
 
+A snapshot freezes a chunk's ordinary file, and later writes go to a sparse *layer* file on top of it. Each snapshot
+raises the volume's sequence number, `sn`, which every WRITE carries. A FILL writes blocks that are being restored from
+a backup.
+
 The chunk file is this replica's only copy of the payload. These rules protect it:
 
 - The command, a WRITE or a restore's FILL, will go to the chunk's ordinary file unless it is refused. With snapshots,
@@ -140,7 +144,10 @@ class ExternalPayloads:
         return write
 
     def _is_current(self, header: bytes, target: BlockRange, sn: int) -> bool:
-        """Return whether a command would write its whole range, and do so without taking a snapshot first."""
+        """Return whether a command would write its whole range, and do so without taking a snapshot first.
+
+        `sn` is the volume's present sequence number in this replica.
+        """
         if commands.operation(header) == commands.WRITE:
             return commands.parse_chunk_meta(header).sn == sn
         # A FILL skips the blocks that are restored already.
@@ -172,8 +179,11 @@ class ExternalPayloads:
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
         """Return the mask of the blocks of the payload of `entry` that the entry `other` can change.
 
-        The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost. Unless
-        the mask is empty, `other` also waits until `entry` is committed, so it must not name the chunk's other blocks.
+        The Raft leader uses the mask in two ways:
+
+        - If `load` reports a block as missing and no later entry can have changed it, the disk has lost the block.
+        - If the mask is not empty, the leader does not append `other` until `entry` is committed. The mask is limited
+          to the payload's blocks, so that writes to the rest of the chunk are not held up.
         """
         target = commands.parse_written_range(entry.header)
         return 0 if target is None else changed_blocks(other, target) & mask_of(target.offset, target.length)

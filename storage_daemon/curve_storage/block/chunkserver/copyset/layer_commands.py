@@ -12,6 +12,9 @@ All of these files are the chunk's *layers*. The commands have these effects:
 - FACTS and KEY_RECORDS store copies of a volume's description and of its wrapped encryption key, which the MDS needs
   for a restore of its metadata.
 
+While a volume is being restored from a backup, `allocations.unrestored` has the blocks of each ordinary file that still
+wait for the backup's data. `mark_restored` takes blocks off that list, so that the restore does not overwrite them.
+
 Any command can be repeated or arrive late, and then does nothing.
 """
 
@@ -110,6 +113,7 @@ def apply(tables: Tables, files: ChunkFiles, op: int, header: bytes, payload: me
     """Apply one of `OPERATIONS`. Return the error if it is refused."""
     if op == commands.MOVE:
         move = parse_move(header)
+        # Blocks that move into the ordinary file are newer than the backup's, so the restore must leave them alone.
         if move.chunk in tables.allocations.unrestored:
             tables.allocations.mark_restored(move.chunk, tables.layers.merges_into_base(move))
         tables.layers.move(files, move, payload)
@@ -151,7 +155,7 @@ def note_change(tables: Tables, chunk: int, volume: int, blocks: int) -> None:
 
 
 def _is_deleted(tables: Tables, volume: int) -> bool:
-    """Return whether the volume has a tombstone. A request that was delayed past its deletion must leave no entries."""
+    """Return whether the volume was deleted. A request that arrives after that must not add it to the tables again."""
     return tables.writers.epoch(volume) == DELETED
 
 

@@ -5,8 +5,11 @@ of which the receiver has an older version, the sender may send the checksums of
 changed ones. It knows from the log that the others have not changed. Their checksums are compared only to detect local
 corruption.
 
-A chunk that has not changed at all is sent only if the receiver lacks some of its blocks. The sender may lack others,
-so `keep_local_blocks` fills those in.
+A chunk that has not changed at all is sent only if the receiver has *bad* (corrupt or absent) blocks in it. Other
+blocks may be bad on the sender, so `keep_local_blocks` takes those from the receiver's old copy.
+
+`raft_snapshot_sink` calls `ChunkMerger.fill` and `keep_local_blocks` after the last piece of a chunk. A *deferred*
+write is committed but waits in memory for disk space, so it is newer than the chunk file.
 
 A chunk file consists of a header page, a table with the checksum of each block, and the data from `DATA_START` on. An
 entry of 0 means that the block has no checksum, so a checksum that happens to be 0 is stored as 1.
@@ -133,6 +136,7 @@ async def read_local(copyset: Copyset, chunk_id: int, first: int, count: int) ->
             unknown = range(first, first + count) if chunk_id in copyset.chunks.missing_chunks else ()
             return copyset.deferred.overlay(chunk_id, offset, bytes(length), unknown)
         data, bad = await read_checked(copyset.context.threads, file, offset, length)
+        # The data is None if the file was closed or kept changing during the read, which is then repeated.
         if data is not None:
             return copyset.deferred.overlay(chunk_id, offset, data, bad)
 
@@ -153,7 +157,7 @@ async def keep_local_blocks(
         received = await loop.run_in_executor(copyset.context.io, ChunkFile.open, path, copyset.group, chunk_id)
         for first, count in block_runs(received.bad.union(corrupt), _MAX_RUN_BLOCKS):
             data, bad = await read_local(copyset, chunk_id, first, count)
-            # The files of an aborted snapshot are given to other chunks.
+            # If the snapshot was aborted during the read, its file may belong to another chunk now, so stop writing.
             check_not_aborted()
             for block in sorted(set(range(first, first + count)).difference(bad)):
                 start = (block - first) * BLOCK_SIZE

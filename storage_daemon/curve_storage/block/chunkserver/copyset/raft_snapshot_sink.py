@@ -68,7 +68,7 @@ class CopysetSink:
         self._receiving: int | None = None
         self._corrupt: set[int] = set()
         self._held_index = copyset.applied
-        # The chunks that have not changed since that index. One is sent only if this replica lacks a part of it.
+        # The chunks that have not changed since `_held_index`. Such a chunk is still sent if `_lacking` lists it.
         self._unchanged: set[int] = set()
         self.held = ReceiverState(copyset.applied, frozenset(self._lacking())).encode()
         """What this replica has already, from which the sender builds the delta."""
@@ -176,6 +176,8 @@ class CopysetSink:
             self._merger = None
         chunk_id = self._receiving
         if chunk_id is not None and chunk_id in self._unchanged:
+            # The chunk was sent although it has not changed, so this replica's intact blocks of it are current. They
+            # replace the blocks that are bad in the sender's copy.
             path = self._incoming.path / chunk_file_name(chunk_id)
             await keep_local_blocks(self._copyset, chunk_id, path, self._corrupt, self._incoming.check_not_aborted)
         self._receiving = None
@@ -272,6 +274,7 @@ class CopysetSink:
                 where=copyset.path.name,
                 todo="Send the snapshot again",
             )
+        # `meta` describes the sender's replica. Adapt it to the files that this replica will have.
         small_files: dict[str, bytes] = {}
         # The chunks whose file is in the replica's present directory, and not among the incoming ones.
         reused = set(self._space.replaced_early)
@@ -296,7 +299,10 @@ class CopysetSink:
             await self._install(small_files)
 
     def _list_skipped_as_missing(self, meta: CopysetMeta) -> None:
-        """Record the skipped chunks as the missing ones. The sender lists none, because it gets its own from peers."""
+        """Record the skipped chunks as the missing ones.
+
+        The sender's checkpoint lists no missing chunks, because the sender fetches those from its peers.
+        """
         skipped = self._space.skipped
         meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id not in skipped]
         meta.missing_chunks = sorted(skipped)

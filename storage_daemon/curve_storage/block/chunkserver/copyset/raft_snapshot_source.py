@@ -15,6 +15,10 @@ sender fetches such data from its peers first, so that the snapshot does not rep
 corrupt block cannot be fetched, the receiver keeps its own copy, provided that this matches the sender's checksum or
 that the chunk has not changed since. Otherwise that copy may be outdated, so the block is bad on the receiver too until
 a peer can supply it.
+
+A full disk causes two more cases. A *deferred* write is committed but waits in memory for space, and is sent as a part
+of `meta`. A *dropped* block is one whose deferred write this replica has given up, because its peers have the data.
+Dropped blocks must be fetched before their chunk is sent.
 """
 
 import asyncio
@@ -182,11 +186,12 @@ class CopysetSource:
             Unavailable: No peer answers for the blocks that this replica dropped when its disk was full. The receiver
                 may have one of their few copies, which the snapshot must not replace.
         """
-        # The receiver gets every change that this replica has not written to its file yet, from `meta` or from the log.
-        # So it needs no copy of the blocks of deferred writes, nor of those that change during the repair.
+        # A block with a deferred write needs no repair, because the receiver gets that write from `meta` or from the
+        # log. The same holds for a block that changes during the repair, which `peers.repair` skips.
         outdated = {block for change in self._copyset.deferred.changes_of(chunk.id) for block in change.blocks}
         dropped = self._copyset.chunks.missing.dropped_blocks(chunk) - outdated
         corrupt = chunk.bad - dropped - outdated
+        # An unreachable peer fails the snapshot if blocks were dropped, but not if they are only corrupt.
         await self._repair_blocks(chunk.id, sorted(dropped))
         await self._try_repair(chunk.id, sorted(corrupt))
 
@@ -209,8 +214,8 @@ class CopysetSource:
         try:
             await peers.repair(self._copyset, chunk_id, blocks, wait_for_peers=False)
         except Corruption:
+            # At least one block has no good copy on any peer. Repair the others one by one.
             for block in blocks:
-                # No peer has a good copy of this block.
                 with suppress(Corruption):
                     await peers.repair(self._copyset, chunk_id, [block], wait_for_peers=False)
 

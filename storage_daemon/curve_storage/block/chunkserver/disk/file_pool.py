@@ -16,6 +16,14 @@ A worker thread preallocates ("formats") files, and recycles and cleans those th
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
 its own thread. The files of removed replicas wait for the worker in the directory `trash`.
 
+An unused file passes through the states *dirty* (recycled, and not free yet), *clean* and *ready*. A new file needs no
+cleaning. Only ready files can be taken. Making a file ready is called *staging*, and needs a directory sync.
+
+If several processes serve one disk, each has a pool, whose size is its `Share` of the disk's files. A share grows when
+its process stores more than an equal part. A process with too many files then *hands over* free ones by moving them to
+the common directory `spare`, and a process with too few *takes over* files from there before it allocates new ones.
+The `report_` methods of `Share` publish a process's counts in shared memory, and `share.disk` has those of all.
+
 This pool and this trash belong to one disk. They are unrelated to the cluster's pools and to its trash of volumes.
 """
 
@@ -408,6 +416,8 @@ class ChunkPool:
         self._report_existing(share)
 
     def _report_existing(self, share: Share, just_created: int = 0) -> None:
+        # `_handed_over` keeps a file in this count after it has moved to `spare`, so the sum over all processes
+        # includes the files that wait there.
         share.report_existing(self._total + just_created + self._handed_over + self.layer_share)
 
     def reserve_for_layer(self, length: int) -> bool:
@@ -573,6 +583,8 @@ class ChunkPool:
         if self._share is None:
             self._size = disk_files = files + self.layer_share
         else:
+            # The first process that gets here limits the whole disk to its existing files, which reduces the shares.
+            # For the others, `settle` returns False, and they go on until they have their reduced share.
             has_shrunk = self._share.disk.settle()
             disk_files = self._share.disk.total
             self._size = max(self._share.files, self.layer_share + 1)

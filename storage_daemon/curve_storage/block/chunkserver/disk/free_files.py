@@ -1,5 +1,8 @@
 """Keep the chunk files that no chunk uses, and prepare them so that a crash never gives old data to a new chunk.
 
+A chunk file has a header, a table of checksums and a data area. It is *blank* if the first two are zeros. `file_pool`
+decides how many files exist. It takes them on the event loop, and allocates and cleans them in a *worker* thread.
+
 Files move by rename between four directories, each of which has a queue of its names in memory:
 
     new     allocated but never written
@@ -7,12 +10,12 @@ Files move by rename between four directories, each of which has a queue of its 
     clean   used before, with the header and the checksum table durably zeroed
     ready   *staged* from `clean` or `new`, as the next files to be taken
 
-A file is written to before its rename out of here is durable, so after a crash it may reappear with stray pages. Files
-are therefore taken only from `ready`, their move to `ready` is made durable first, and at startup everything in `ready`
-and `dirty` is cleaned again. The data area needs no zeroing, because a chunk's checksum table shows which blocks were
-written.
+`take` renames a file into a copyset, which writes to it without waiting for the rename to be durable. After a crash,
+the file may be back in its old directory with some of those writes (*stray pages*). Files are therefore taken only from
+`ready`, their move to `ready` is made durable first, and at startup everything in `ready` and `dirty` is cleaned again.
+The data area needs no zeroing, because a chunk's checksum table shows which blocks were written.
 
-The processes of a disk pass blank files to each other through one more directory, `spare`, which they all use.
+Several chunkserver processes can share a disk. They pass blank files to each other through a common directory, `spare`.
 
 The event loop and other threads take names from the queues without a lock, so they catch IndexError instead of
 testing whether a queue is empty. All methods may raise OSError.

@@ -1,5 +1,8 @@
 """Rebalance a disk's chunk files among its processes while they run.
 
+Several chunkserver processes can serve one disk. Each *preallocates* empty chunk files, and takes one for each new
+chunk. A *layer* is a sparse file with a chunk's writes after a snapshot, and is not preallocated.
+
 A process's *share* is the number of chunk files that it may have. Shares are equal, unless a process stores too much
 for that. Its share then grows with its data, and the others hand free files over. A process therefore runs out of chunk
 files only when the whole disk does, however unevenly the replicas are distributed. The files are renamed, because
@@ -52,7 +55,8 @@ class DiskFiles:
         existing: The files that each process has, used or free. Handing a file over does not change these
             counts, so that their sum includes the files that are on their way.
         preallocated: 1 for each process that has finished preallocating.
-        exhausted: 1 for each process that has no files left for clients, so that all empty their trash.
+        exhausted: 1 for each process that has no files left for clients, so that all processes then
+            empty their trash early.
 
     Args:
         size: The size that a single process would have.

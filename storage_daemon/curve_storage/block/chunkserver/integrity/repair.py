@@ -138,6 +138,8 @@ class Repairer:
             # The blocks were repaired, overwritten or deleted in the meantime.
             return
         missing = copyset.chunks.missing
+        # `pending` tracks which of these blocks the log changes during the fetch. The peer's copy of those may be
+        # outdated, so only the others (`is_current`) are installed.
         pending = missing.begin_repair(chunk, mask_of(first * BLOCK_SIZE, count * BLOCK_SIZE))
         try:
             checksums, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
@@ -155,7 +157,8 @@ class Repairer:
         blocks = {block for block in still_bad if pending.is_current(block)}
         if not blocks:
             return
-        # `fetch` has noted this too, but a read may have confirmed that note while the blocks were being checked.
+        # `fetch` has called this too. But while the blocks were being checked, a read may have found the replica caught
+        # up and cleared that state, although the peer's data reaches the file only now.
         _note_newer_data(copyset)
         repaired = copyset.install(chunk, first, checksums, data, blocks)
         if repaired:
@@ -282,7 +285,7 @@ class Repairer:
 def _note_newer_data(copyset: Copyset) -> None:
     """Record that a copy from a peer may have writes which this replica has not applied yet.
 
-    Reads of a volume's snapshot, and reads from a follower, then let this replica catch up first.
+    Reads of a volume's snapshot, and reads from a follower, then wait until this replica has caught up with the log.
     """
     copyset.fetches += 1
     copyset.on_newer_data()

@@ -2,6 +2,11 @@
 
 `chunk_files.size` is the size of the whole disk. `disk.share` decides how many files each process gets, here and while
 the processes run.
+
+Each process has its own data directory with preallocated files. A file is *used* if it holds a chunk, even one of a
+deleted replica in the trash. The others are free, and are *dirty* until the header of their former chunk is zeroed. A
+process's *share* is the number of used and free files that it may have. Free files pass from one process to another
+through the common directory `spare`. A *layer* is a sparse file with a chunk's writes after a snapshot.
 """
 
 from collections.abc import Sequence
@@ -42,6 +47,7 @@ def distribute_chunk_files(config: ChunkServerConfig, directories: Sequence[Path
     holdings = [_find_holdings(each, sparse=config.chunk_files.sparse) for each in directories]
     spare = config.data / "pool" / SPARE
     spare.mkdir(exist_ok=True)
+    # An earlier run may have left files there. Give them to the first process, so that they are counted.
     holdings[0].free.take_over(spare)
     existing = [each.used + _count_free(each.free) for each in holdings]
     disk = _plan_disk(config, directories, [each.used for each in holdings], existing)
@@ -53,6 +59,7 @@ def distribute_chunk_files(config: ChunkServerConfig, directories: Sequence[Path
             todo="Increase chunk_files.size, or reduce log.max_size, which each process needs",
         )
     shares = [Share(disk, index, spare) for index in range(len(holdings))]
+    # All processes first move their surplus to `spare`, and then take what they lack. What is left there is deleted.
     for each, share in zip(holdings, shares, strict=True):
         _hand_over_surplus(each, share)
     for each, share in zip(holdings, shares, strict=True):
@@ -66,6 +73,7 @@ def _hand_over_surplus(holdings: _Holdings, share: Share) -> None:
     free = holdings.free
     allowed = share.files - holdings.used
     while _count_free(free) > allowed:
+        # A dirty file cannot be handed over, so clean some when no other is left.
         if not (free.hand_over(share.spare) or free.clean_batch(keep_if_complete)):
             return
 

@@ -1,7 +1,15 @@
 """Start the processes of a disk, and end all of them when one exits.
 
-The supervisor then exits with that process's code, so whatever restarts a chunkserver restarts the whole disk. It forks
-the processes before it has any thread, and they share the memory of the imported modules.
+With `processes` above 1, several processes serve one disk, so that it can use several cores. Each is a complete
+chunkserver with its own data directory, data port and *identity*, the file with the ID that it gets when it registers
+with the MDS. A process's *share* is the number of the disk's chunk files that it may have.
+
+The *supervisor* is their parent, and serves no data. It answers probes and scrapes for the whole disk, by combining the
+pages that the processes serve on loopback ports. It forks the processes before it has any thread, and they share the
+memory of the imported modules.
+
+When a process exits, the supervisor exits with that process's code. Whatever restarts a chunkserver therefore restarts
+the whole disk.
 """
 
 import asyncio
@@ -65,7 +73,8 @@ def _is_registered(directory: Path) -> bool:
         directory.stat()
     except FileNotFoundError:
         return False
-    # The directory is not locked, so `load`, which may write, is used only to find out why `peek` has found nothing.
+    # The directory is not locked, so prefer `peek`, which never writes, but returns an empty identity after any error.
+    # Only then call `load`, which may write. It creates the identity of an empty directory, or raises the error.
     found = identity.peek(directory)
     return (found if found.uuid else identity.load(directory)).registered
 

@@ -14,6 +14,10 @@ Reads and writes add files to the cache, with three exceptions:
 - Writes of up to INLINE_LIMIT bytes, which are stored in the metadata. Caching them would slow down a database.
 - Large files, if all object stores are inside the cluster. Their disks are as fast as the node's, so writing the data
   to the cache would cost more than reading it again. Only a user's explicit warm-up adds such a file.
+
+The mount reports committed writes with `on_written`. A mount that holds a file's *write lease* records its changes in a
+local journal, and sends them to the metaserver later. It reports a small write whose data goes into that journal with
+`on_journaled` instead.
 """
 
 import asyncio
@@ -181,7 +185,7 @@ class DiskCache:
         ino = after.ino
         is_worth_adding = self.is_worth_adding(after)
         has_become_large = not is_worth_adding and before is not None and self.is_worth_adding(before)
-        # If such a file stayed in the cache, all of its further writes would be cached.
+        # Drop a file that this write has made too large. If it stayed, all of its further writes would be cached.
         if has_become_large and self._has_file(ino):
             await self._run_in_worker(lambda: self._attempt(ino, lambda: self.files.drop(ino)))
         adds_file = is_worth_adding and INLINE_LIMIT < _total_length(ranges) < _BULK_WRITE_BYTES
@@ -308,8 +312,9 @@ class DiskCache:
             self.files.drop(ino)
             return
         if file is None or file.stamp.version != stamp.version - 1:
-            # `advance` takes unwritten bytes beyond the old size for zeros, so the empty file needs the size before the
-            # write. If that is unknown, the new size is a safe substitute.
+            # Start with an empty cached file, whose placeholder stamp `advance` replaces. `advance` takes unwritten
+            # bytes beyond the stamp's size for zeros, so the stamp needs the size before the write. If that is unknown,
+            # the new size is a safe substitute.
             size = before.size if before is not None and before.version == stamp.version - 1 else stamp.size
             file = self.files.create(ino, ContentStamp(version=0, last_slice_seq=0, truncations=0, size=size))
         file.advance(stamp, ranges, read)

@@ -6,6 +6,9 @@ stores it encrypted with a master key, and sends `key_error` instead if it lacks
 
 A store is known by its *location*, such as an S3 URL. The store with which the file system was created has the empty
 location, and its address is `filesystem.store`.
+
+A store on Curve's own object servers has two more clients. A `DirectReader` and a `DirectWriter` transfer its objects
+directly from and to the chunkservers.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -66,7 +69,8 @@ class AccessGrant:
         self._update_stores(access)
         # Renew after a third of the token's lifetime, which is given in milliseconds.
         self._interval = max(_MIN_RENEW_INTERVAL, min(access.token_ttl_ms / 3000, _MAX_RENEW_INTERVAL))
-        # The MDS asks for more frequent renewals if it has made this mount its node's heartbeat.
+        # The MDS may use this mount's renewals as the sign that its node is alive. It then asks for this interval, in
+        # seconds. Otherwise the value is 0.
         self._heartbeat = access.heartbeat_ms / 1000
         self._refresh = refresh
         self._channels: ChannelPool | None = None

@@ -4,6 +4,11 @@ The inode names that mount in `delegated_to`. Any request of another mount that 
 sender *recalls* the delegation, and repeats the request when the holder has sent its writes and locks, and has
 returned it. A listing is not blocked, and its reader does not use the attributes of such entries.
 
+Delegations exist next to two kinds of *leases*. A *read lease* lets mounts cache an inode. A *write lease* lets one
+mount change inodes locally, and send the changes later as a *journal*. A delegation blocks a request with the same
+`LeaseConflictError` as a lease does, but with the lease ID 0. A mount is *in contact* if its session has not ended and
+has been seen within the last LEASE_TTL seconds.
+
 A grant changes the inode. Like any change, it therefore ends the read leases on the file, and returns only when other
 kernels have dropped its attributes. The leader refuses it while another mount has the file open.
 
@@ -59,7 +64,7 @@ def check_former_holder(partition: Partition, ino: int, session_id: int) -> None
 def _awaits_former_holder(partition: Partition, inode: Inode) -> bool:
     """Return whether changes of a file must wait for the writes of the mount from which its delegation was revoked."""
     # Another mount may have got the delegation while the former holder was out of contact. The new holder must not wait
-    # for the former one's writes, because its own delegation blocks them.
+    # for the former one's writes: the new delegation blocks those, so each mount would wait for the other.
     return inode.revoked_from != 0 and not inode.delegated_to and _is_in_contact(partition, inode.revoked_from)
 
 
@@ -108,7 +113,8 @@ def describe(partition: Partition, request: RecallDelegation) -> DelegationReply
 def revoke(partition: Partition, request: RevokeDelegation) -> Reply:
     """End a delegation without its holder's consent, if that is allowed."""
     state = describe(partition, RecallDelegation(request.ino, request.holder))
-    # Unlike `inode`, `peek` keeps the ID of an expired write lease, so that its late journal can still be applied.
+    # `partition.inode` would clear the ID of an expired write lease in the inode. `peek` keeps it, so that the journal
+    # of that lease can still be applied if it arrives late.
     inode = partition.peek(request.ino)
     if state.still_held and (state.is_abandoned or request.force) and inode is not None and inode.delegated_to:
         mark_revoked(inode)

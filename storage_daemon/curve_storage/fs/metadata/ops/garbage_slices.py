@@ -1,5 +1,8 @@
 """The queue of *garbage*: removed slices whose objects have yet to be deleted from the object store.
 
+A *slice* is the record of one written range of a file, and names the objects with its data. A *partition* is a part of
+a file system's metadata. Each has its own queue.
+
 Garbage is kept for the partition's *retention period*, for readers that have cached the slices. Then it is *due*: the
 maintenance worker fetches it, deletes the objects, and reports the result. There are three exceptions:
 
@@ -15,7 +18,8 @@ deletion, the slice is *postponed*, and gets a key that sorts after all ordinary
     ordinary    time of removal                          ino  seq  layout  quota_dir
     postponed   _POSTPONED + time of the last failure    ino  seq  layout  quota_dir  time of the first failure
 
-`seq` is the slice's sequence number in its file. Compactions reuse those, so the key also has their count, `layout`.
+`seq` is the slice's sequence number in its file. A compaction, which merges a file's slices, reuses these numbers. To
+stay unique, the key therefore also has `layout`, the number of compactions that the file has had.
 Times are milliseconds on the partition's clock, which only commands advance.
 """
 
@@ -83,6 +87,7 @@ def _postpone(partition: Partition, key: bytes) -> None:
     if value is None:
         return
     _time, *identity = keys.unpack(key, 5)
+    # A key that was postponed before already ends with the time of the first failure.
     first_failure = key[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
     partition.delete(key)
     partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, *identity) + first_failure, value)

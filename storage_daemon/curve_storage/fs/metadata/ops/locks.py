@@ -4,15 +4,19 @@ Blocking requests are queued only in the leader's memory (see `fs.metaserver.loc
 session stays until another mount requests it. After that, the old holder cannot change the file until it has closed it,
 because its applications still believe that they hold the lock.
 
-The mount that has a file's delegation (see `delegations`) can take over its locks, which are then *local* (see
-`fs.client.local_locks`). The stored ones are out of date meanwhile, so another mount's request recalls the delegation.
-If that is revoked before the locks are returned, the mount counts as holding exclusive locks on the whole file.
+The mount that has a file's *delegation*, the exclusive right to delay writes to it, can take over its locks. They are
+then *local*: the mount grants them itself (see `fs.client.local_locks`). The stored locks are out of date meanwhile, so
+another mount's request first asks for the delegation back. If the delegation is revoked before the locks are returned,
+the mount counts as holding exclusive locks on the whole file.
 
-A *database lock* (see `fs.protocol.database_locks`) is granted to one mount at a time, even if it is shared. The locks
-on a database's lock file stay until their session has ended. Revoking them would not stop the old holder, which writes
-to the database's other files, and may take no further lock before it does. For the same reason, a
-session that may have an *SQLite lock* keeps its locks on that file until it has ended. That includes a shared one,
-which is all that a writer in WAL mode has on the database itself.
+Two kinds of fcntl(2) locks get special treatment (see `fs.protocol.database_locks`):
+
+- SQLite in WAL mode and LMDB coordinate through an mmap of a *lock file*, which works only within one mount. Each
+  process holds a *database lock* on one byte of that file. It is granted to one mount at a time, even if it is shared.
+- An *SQLite lock* is on a fixed range of the database file itself. A writer in WAL mode has only a shared one.
+
+A session keeps its locks on a lock file, or on a file on which it may have an SQLite lock, until it has ended. Revoking
+them at its expiry would not stop the old holder, which can write to the database's other files without a further lock.
 
 A *session* is the record of one mount. It has *expired* if the mount has sent no command for SESSION_TTL, and it
 becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.
@@ -201,6 +205,7 @@ def locks_in_force(partition: Partition, ino: int) -> list[FileLock]:
 
 def _check_no_waiter_is_first(partition: Partition, request: SetLock, locks: LockTable) -> None:
     """Fail with WAITER_FIRST if an earlier, conflicting request could be granted now."""
+    # The leader fills `ahead` with the conflicting requests that are queued before this one.
     if request.ahead:
         held = _in_force(partition, request.ino, locks.held)
         if any(first_conflict(held, waiter) is None for waiter in request.ahead):
@@ -223,6 +228,7 @@ def find_conflict(partition: Partition, ino: int, requested: FileLock) -> FileLo
     locks = _load(partition, ino)
     _check_not_taken_by(locks, requested.session)
     if locks.taken_by:
+        # Block the request while another mount has the delegation, so that the sender recalls it and the local locks.
         delegations.check_inode(partition.peek(ino), requested.session)
     _check_database_not_in_use(partition, ino, locks, requested)
     conflicting = (lock for lock in _possible_locks(locks) if conflicts(lock, requested))

@@ -36,6 +36,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     reply = SnapshotSpaceReply(
         directory=directory,
         held=cost,
+        # This is the data that no snapshot has yet, and so the most that another snapshot can add to the cost.
         unshared=max(0, usage.live - usage.shared - usage.borrowed),
         inherited=_inherited_cost(partition, directory, usage),
         store_room=_available_in_store(partition, cost),
@@ -64,8 +65,8 @@ def _available_in_store(partition: Partition, cost: int) -> int | None:
     """Return the bytes that the store can still accept, or None if that is unknown."""
     if (room := store_space.room(partition)) is None:
         return None
-    # The client demands room for at most twice the cost. Adding what the maintenance worker could free reads every
-    # quota directory, so that is skipped if the room suffices anyway.
+    # The client demands room for the cost plus its expected growth, which is at most the cost again. Adding what the
+    # maintenance worker could free reads every quota directory, so that is skipped if the room suffices anyway.
     return room if room >= 2 * cost else room + reclaimable.recoverable_bytes(partition)
 
 

@@ -11,7 +11,8 @@ room.
 The estimate can be wrong. So when the store refuses to accept an object, it counts as full for the next ten seconds,
 whatever the estimate says.
 
-Both are tracked with a *baseline*: a figure from which the partition's present usage is subtracted.
+The partition needs to know how much has been freed since the last report, and since the store refused an object. For
+each event it keeps a *baseline*, which starts as the partition's usage at that moment:
 
     Baseline          Baseline minus present usage                Used to
     usage             The bytes freed since the store's report.   Estimate the free bytes.
@@ -58,7 +59,7 @@ class StoreState(msgspec.Struct, array_like=True):
         reported_at: The time of that report, or None if there has been none.
         reported_wall: The leader's wall-clock time at that report.
         full_until: The time until which the store counts as full because it has refused an object.
-        usage_when_full: A baseline. It starts as the bytes that it stored at the first of a series of refusals.
+        usage_when_full: A baseline. It starts as the partition's usage at the first of a series of refusals.
         last_orphan_scan: The time at which the worker last deleted the objects that no metadata refers to.
         holds: The start and end times of the periods that `hold_garbage` has recorded.
         refused_until: For each tenant (usually a namespace) whose object was refused, the time until which that counts.
@@ -173,8 +174,12 @@ def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     What they have freed counts as free at once, although the store's last report does not show it. Otherwise this
     partition would purge its trash for a shortage that has ended.
 
-    Their growth never lowers `usage`, and shows in the store's next report. It lowers `usage_when_full` only while the
-    store was already full, because they have then taken that much of what was freed since the refusal.
+    If their total has changed by 2 GiB since their last report, the baselines change like this:
+
+        They have                                  usage   usage_when_full
+        shrunk                                     +2      +2
+        grown, before the store counted as full    0       0                 The store's next report shows the growth.
+        grown, while the store counted as full     0       -2                They took what was freed since the refusal.
     """
     before = other_partitions.load(partition)
     was_full = has_just_refused(partition)

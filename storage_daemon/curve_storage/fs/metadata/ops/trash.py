@@ -12,6 +12,8 @@ for which a later file of the same name is in the trash too.
 `Inode.trash_links` counts the entries that refer to an inode, which is kept while it has a name or an entry. For each
 directory, the newest entry that was purged from it is remembered under `keys.PURGED`.
 
+A *quota directory* is a directory in the root with a quota of its own, such as that of a PVC.
+
 `fail` discards all changes of a request, so a check may come after a change.
 """
 
@@ -109,8 +111,8 @@ def _remember_purged(partition: Partition, entry: TrashEntry) -> None:
 
 def _drop_trash_link(partition: Partition, ino: int) -> None:
     """Count one entry less for an inode, and queue it for garbage collection if it has no other entry or name."""
-    # The inode may have another name, under which a mount has leased it. Unlike `inode`, `peek` does not fail then.
-    # It reads the stored inode, so prefer the one that an earlier entry of this batch has changed.
+    # `partition.inode` would fail if a mount has leased the inode under another name, whereas `peek` does not. But
+    # `peek` reads the stored inode, so prefer the copy in `inodes`, which an earlier entry of this batch has changed.
     inode = partition.inodes.get(ino) or partition.peek(ino)
     if inode is None:
         return
@@ -124,6 +126,8 @@ def _drop_trash_link(partition: Partition, ino: int) -> None:
 def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
     """Purge one batch of the trash entries that have expired or whose space is needed."""
     state = partition.state
+    # `history` is a number that changes with each rescue of the file system. A new one restarts the retention time of
+    # all entries, because that time may have ended while the rescue was waiting to be accepted.
     if request.history not in (0, state.trash_history):
         state.trash_history = request.history
         state.trash_restarted_at = state.clock

@@ -4,7 +4,10 @@ SQLite never blocks here. A transaction that needs a page from the volume is rol
 has been loaded. Atomicity and durability come from the page journal, not from SQLite's own journal.
 
 The database is the object store's *index*, which records where each object is on the volume. SQLite reaches it through
-a virtual file that reads and writes only memory.
+a virtual file that reads and writes only memory. `PageJournal` is that memory: it caches the index's pages, loads
+missing ones from the volume, and makes the changed ones durable in a write-ahead journal when its `sync` is called.
+
+`Device` is the volume. After its `fail`, the store is out of service, and `check` raises the error.
 """
 
 import uuid
@@ -158,7 +161,8 @@ class Database:
             result = work()
             self.sql.execute("COMMIT")
         except BaseException as error:
-            # A partly written transaction must never reach the journal, so stop using the store.
+            # Only COMMIT writes pages, so if any were written, it has failed midway. These pages must never reach the
+            # journal, so stop using the store.
             if self._file.writes != writes:
                 self._device.fail(self._device.unusable(error))
             if self.sql.in_transaction:

@@ -1,6 +1,10 @@
 """Block-addressed access to the volume, with error translation and a way to fail all operations at once.
 
 The volume is the one on which an object server keeps its objects. *The store* is the object store on top of it.
+
+Clients can bypass the object server and contact the volume's chunkservers directly. A *ticket* permits such a read, and
+a *delegated write* is one that a client may send. Each comes with the address of its copyset's leader. The store must
+not use the range of a delegated write until it has *confirmed* that the write was applied, or has *revoked* the write.
 """
 
 import asyncio

@@ -10,6 +10,10 @@ A changed page moves through four dictionaries: it is *dirty* until a commit beg
 
 The volume is divided into *stripes*, each of which holds `layout.index` consecutive pages of the index. The superblock
 has a *backup* at `layout.backup`, which is kept up to date and is used if block 0 is unreadable.
+
+An object server keeps its store on one block volume, the `device`, which is addressed in blocks. When another server
+takes over the volume, this one is *fenced*: its reads and writes fail. Each object ends with a *footer* that describes
+it, from which a lost index can be rebuilt.
 """
 
 import asyncio
@@ -112,7 +116,10 @@ class PageJournal:
         await self._begin_lap()
 
     def set_checked_rescue(self, rescued_epoch: int) -> None:
-        """Set `Superblock.checked_rescue`. The next commit stores it, so that a store also opens on full disks."""
+        """Record that the index was found intact after a rescue, in which the volume may have lost writes.
+
+        `rescued_epoch` identifies the rescue. Only the next commit stores it, so that a store also opens on full disks.
+        """
         self._superblock = replace(self._superblock, checked_rescue=rescued_epoch)
         self._force_new_lap()
 
@@ -230,6 +237,7 @@ class PageJournal:
                 JOURNAL_START + self._used, encode_record(self._superblock.lap_id, count, self._writing)
             )
         except Exception as error:
+            # `fail` makes the device unusable for good, and `check` then raises its error.
             self._device.fail(error if isinstance(error, NoSpace) else self._device.unusable(error))
             self._device.check()
         self._journaled.update(self._writing)

@@ -1,5 +1,10 @@
 """Keep track of the objects that mounts are writing directly to the chunkservers (see `wire.write_tickets`).
 
+An object server stores objects on a block volume, of which it is the only writer. A *write ticket* lets a mount make
+one write to that volume in the server's name, so that the data bypasses the server. The chunkserver answers with a
+*receipt*, which proves that the write is durable and has its checksum. An *extent* is a run of blocks, a *namespace*
+holds the objects of one file system, and a *footer* describes the object that it ends.
+
 An *upload* reserves the blocks of one object, and has a write ticket for each part of them. The tickets cover only
 whole blocks of data. The store itself writes the rest of the data and the footer, when the mount commits the upload.
 
@@ -8,8 +13,9 @@ whole blocks of data. The store itself writes the rest of the data and the foote
     open    complete    `complete` has a receipt for every ticket. The tickets are used, so the data cannot change.
     open    abandoned   The mount sends the object again, or has not committed it in time.
 
-The blocks of an abandoned upload stay reserved until its tickets have been revoked. Uploads exist only in memory. After
-a takeover, their blocks are free, and the chunkservers refuse their tickets because the issuer has been fenced.
+The blocks of an abandoned upload stay reserved until its tickets have been revoked. Uploads exist only in memory. When
+another object server takes over the volume, their blocks are free, and the chunkservers refuse their tickets because
+the issuer has been fenced.
 """
 
 import asyncio
@@ -79,6 +85,7 @@ class Uploads:
         mount = name.partition("/")[0]
         if (namespace, name) in self._open or len(extents) > _MAX_EXTENTS or not self._has_room(mount):
             return []
+        # Issue tickets for the object's whole blocks, up to _MAX_BLOCKS. The mount sends the remainder to `complete`.
         issued = self._device.delegate_writes(slice_extents(extents, 0, min(size // BLOCK_SIZE, _MAX_BLOCKS)))
         if issued:
             timer = asyncio.get_running_loop().call_later(UPLOAD_SECONDS, self._on_expired, namespace, name)
@@ -93,7 +100,8 @@ class Uploads:
     def complete(self, namespace: int, name: str, receipts: list[Receipt], rest: bytes) -> IndexEntry:
         """End an upload whose tickets have all been used, and return the object's entry for the index.
 
-        `rest` is the data that the tickets do not cover. The caller must reserve the extents at once, and write it.
+        `rest` is the data that the tickets do not cover. This ends the reservation of the extents, so the caller
+        must reserve them again before it awaits anything, and then write `rest`.
 
         Raises:
             NotFound: The upload is not open.

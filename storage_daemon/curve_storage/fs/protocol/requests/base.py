@@ -1,4 +1,14 @@
-"""The header of a request, and the base classes of all requests and replies."""
+"""The header of a request from a mount or a tool to a metaserver, and the base classes of all requests and replies.
+
+A file system's metadata is divided into *partitions*, each stored by one copyset. A request's *traits* say who may send
+it, and how mounts and metaservers treat it.
+
+A request can be blocked by what another mount holds:
+
+- A *write lease* lets that mount change certain inodes in a local copy. It has a *share* of the quota set aside.
+- A *read lease* lets it answer queries about an inode from memory.
+- A *delegation* of a file lets it acknowledge writes while they are only on its node's disk.
+"""
 
 from abc import abstractmethod
 from struct import Struct
@@ -20,6 +30,7 @@ SCOPE: Final = "filesystem"
 MAX_PAGE_ITEMS: Final = 1000
 """The maximum number of items in one request or reply."""
 
+# Register the two types with the wire protocol, each with the maximum size of its payload.
 frame.declare(META_OP, payload=MiB)
 frame.declare(META_READ, payload=4 * MiB)
 

@@ -1,5 +1,15 @@
 """Requests about delegations, under which a mount may delay its writes to a file.
 
+To *delay* a write is to acknowledge it before the metaserver has committed it. One mount at a time holds a file's
+delegation, and mounts are identified by their session IDs. A delegation passes through these requests:
+
+    AcquireDelegation   The mount that wants to delay its writes asks for the delegation.
+    RecallDelegation    A client whose request the delegation has blocked asks the holder to give it up.
+    ReturnDelegation    The holder gives it up, after it has committed its writes.
+    RevokeDelegation    The blocked client ends it, if the holder is out of contact or has not returned it in time.
+
+After a revocation, the former holder's delayed writes are accepted until another mount changes the file's content.
+
 See `fs.metadata.ops.delegations` for the rules, and `traits` for how mounts and metaservers treat each request.
 """
 

@@ -7,6 +7,12 @@ A *command* changes the metadata, and a *query* only reads it. Their `traits` sa
 - `local_copy` and `read_cache`: whether a mount answers the query itself under a write lease, or under a read lease.
 - `kernel_caches`: whether the kernel may cache the reply, so that the mount must be told of later changes.
 - `privileged`: whether the query needs an administrator's token.
+- `sender`: who may send the command. WRITING_MOUNT excludes read-only mounts.
+- `changes`: what the command changes. A mount acquires write leases for the commands that change NAMES.
+
+A *write lease* is one mount's exclusive right to change certain inodes locally, and its *journal* lists those changes.
+A *read lease* lets mounts cache inodes. The holder of a file's *delegation* may delay its writes to that file. A
+*referral* is an entry of the root directory that stands for a quota directory in another partition.
 """
 
 from typing import Annotated, Final

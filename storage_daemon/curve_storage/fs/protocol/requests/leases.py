@@ -1,8 +1,21 @@
 """Requests to acquire and release write leases, and to apply the changes that a mount journaled under them.
 
-`tag` identifies a request on the wire. Its `traits` say who may send it, what it changes for an application (a replay
-only passes on earlier changes), what the mount does with it if it has leased the inode, whether it runs while a
-metaserver's disk is full, and whether the kernel may cache what it concerns.
+A *write lease* is one mount's exclusive right to change some inodes of one quota directory locally. The mount records
+those changes in the lease's *journal*, and sends them later. A lease passes through these requests:
+
+    AcquireLease    The mount adds an inode to its lease, which is created if necessary.
+    ReplayJournal   The mount sends a batch of the journal. This also renews the lease or, with `last`, releases it.
+    WatchLease      The mount polls to learn whether another client needs the lease.
+    RecallLease     A client whose request the lease has blocked asks the mount to release it.
+
+`tag` identifies a request on the wire. Its `traits` declare how mounts and metaservers treat it:
+
+    sender, privileged       Who may send it. A privileged query needs an administrator's token.
+    changes                  What it changes for an application. A replay only passes on earlier changes.
+    under_lease              Whether a mount that has leased the inode journals the command or releases the inode.
+    when_full                Whether it runs while a metaserver's disk is full. DECLINE gives an empty reply.
+    local_copy, read_cache   Whether a mount answers the query itself under a write lease, or under a read lease.
+    kernel_caches            Whether the kernel may cache what the request concerns.
 """
 
 from typing import Annotated, Final

@@ -2,6 +2,13 @@
 
 A mount that has a file's delegation can take over its locks, which are then *local*: it grants them without asking the
 metaserver. See `fs.metadata.ops.locks` for the rules, and `traits` for how mounts and metaservers treat each request.
+
+A *delegation* is one mount's exclusive right to a file, which other mounts can recall. A *database* here is a file by
+whose locks SQLite in WAL mode or LMDB coordinates its processes. They also share memory, which works only within one
+mount, so only one mount at a time gets those locks (see `database_locks`).
+
+A blocking request does not wait in `SetLock`. The mount lists it as a *waiter* in `WatchLocks`, whose reply says when
+it is that waiter's turn. The mount then sends `SetLock` with the waiter's ID.
 """
 
 import errno

@@ -3,6 +3,9 @@
 A *staged* write is on the node's disk and not yet in the object store. A *reservation* is quota set aside for such
 writes. The *store table* is the versioned list of the file system's object stores.
 
+A *delegation* lets one mount stage its writes to a file. A *lease* lets it change certain inodes locally, and its
+*journal* has the changes that it has not sent yet.
+
 A request's `traits` say who may send it and how it is treated. Here, all commands RUN even if a metaserver's disk is
 full. KEEP_LEASE lets a command overtake the mount's journal, whereas RELEASE_FIRST sends the journal first.
 """

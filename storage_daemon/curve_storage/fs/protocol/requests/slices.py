@@ -1,8 +1,16 @@
 """Requests that change file content and find its slices.
 
-A *chunk* is 64 MiB of a file here, and no slice spans two of them. The `traits` of a request declare how mounts and
-metaservers treat it, such as who may send it and whether it still runs on a full disk (`when_full`). Under a write
-lease, a mount either records a command in its journal, or releases the lease before it sends it (`under_lease`).
+A *slice* is a written byte range of a file, with its data or the objects that hold it. Where slices overlap, the newest
+one wins. A *chunk* is 64 MiB of a file here, and no slice spans two of them.
+
+A mount that holds a file's *delegation* may acknowledge writes before the metaserver has committed them. They are
+*staged* on the node's disk meanwhile, and a *reservation* sets quota aside for them. The delegation is *revoked* if the
+mount is out of contact or does not return it in time. A *write lease* goes further: the mount changes the inode
+locally, and sends the commands later from its *journal*. To *recall* a lease is to ask its holder to release it.
+
+The `traits` of a request declare how mounts and metaservers treat it, such as who may send it and whether it still runs
+on a full disk (`when_full`). Under a write lease, a mount either records a command in its journal, or releases the
+lease before it sends the command (`under_lease`).
 
 With `local_copy`, a mount answers a query itself under a write lease, and with `read_cache` under a read lease.
 `kernel_caches` says whether its kernel may cache the reply. A `privileged` query needs an administrator's token.
@@ -167,7 +175,7 @@ class HasWriteErrors(BaseQuery[WriteErrorsReply], tag=85):
 class GetSlices(BaseQuery[SlicesReply], tag=68):
     """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first.
 
-    `no_recall` is as in `GetInode`.
+    With `no_recall`, the committed state is returned even if another mount has a write lease or the delegation.
     """
 
     ino: Number
