@@ -100,6 +100,7 @@ class HeartbeatHandler:
             Unavailable: `mark`, the metadata version stored on the chunkserver's disk, is newer than the metadata.
         """
         context = self._context
+        self._topology.reject_foreign_disk(chunkserver, secret, address=address, mark=mark)
         if chunkserver in context.tables.lost:
             # Its copysets have continued without it, so ignore its reports and tell it that it is lost.
             return HeartbeatResult(retired=True, lost=[chunkserver])

@@ -192,11 +192,11 @@ class MetadataVersionGuard:
     def lost_clusters(self) -> list[str]:
         """Return the IDs of the clusters whose metadata etcd appears to have lost.
 
-        These are the clusters whose disks have recently contacted this MDS while it has no chunkservers of its own.
+        These are the clusters whose disks have recently contacted this MDS while it has no pool, and so no data.
         """
         now = self._context.clock.monotonic()
         grace = self._context.config.heartbeat.grace
-        if self._context.tables.chunkservers:
+        if self._context.tables.pools:
             return []
         return sorted(cluster for cluster, last in self._foreign_clusters.items() if now - last < grace)
 

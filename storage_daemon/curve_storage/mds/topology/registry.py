@@ -44,6 +44,11 @@ from curve_storage.model.feature_level import OLDEST
 from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 from curve_storage.untrusted import shell_word
 
+_FOREIGN_DISK_REMEDY = (
+    "The disk belongs to another cluster; use it there. If this cluster has lost its etcd data instead, do not erase "
+    "the disk, and restore a metadata backup"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Registration:
@@ -113,6 +118,24 @@ class TopologyRegistry:
             raise self._wrong_secret(record)
         return record
 
+    def reject_foreign_disk(self, chunkserver: int, secret: str, *, address: str, mark: MetadataMark) -> None:
+        """Raise Unauthenticated if a disk of another cluster has the ID of one of this cluster's chunkservers.
+
+        That happens if etcd is lost, and empty disks found a new cluster before the old ones report. The old disk may
+        have the only copy of its data, so it must be told neither that it is lost, nor to register as a new one.
+        """
+        tables = self._context.tables
+        record = tables.chunkservers.get(chunkserver)
+        if record is None or tables.cluster is None or mark.cluster in ("", tables.cluster.cluster_id):
+            return
+        if not hmac.compare_digest(secret.encode(), record.secret.encode()):
+            self._version_guard.check_unknown_disk(address, mark)
+            raise Unauthenticated(
+                f"the disk of chunkserver {chunkserver} belongs to cluster {mark.cluster}, and not to this one",
+                where=address,
+                todo=_FOREIGN_DISK_REMEDY,
+            )
+
     def _wrong_secret(self, record: ChunkServerRecord) -> Unauthenticated:
         return Unauthenticated(
             f"the secret does not belong to chunkserver {record.id} (uuid {record.uuid})",
@@ -181,12 +204,11 @@ class TopologyRegistry:
             raise Unauthenticated(
                 f"this cluster does not know the disk with the uuid {registration.uuid}",
                 where=registration.address,
-                todo="The disk belongs to another cluster; use it there. If this cluster has lost its "
-                "etcd data instead, do not erase the disk, and restore a metadata backup",
+                todo=_FOREIGN_DISK_REMEDY,
             )
 
     def _check_etcd_not_wiped(self) -> None:
-        """Raise Unavailable if etcd has no chunkservers at all, while disks with another cluster ID are calling.
+        """Raise Unavailable if etcd has no pool yet, while disks with another cluster ID are calling.
 
         etcd has then probably lost that cluster's metadata. Registering a disk would make it look like a new cluster.
         """
