@@ -58,7 +58,7 @@ AREAS = {
         unit="block replica_server",
         simulation="batched_appends cluster_simulation encryption external_payloads full_* hostile_client "
         "local_volumes long_hangs lost_copysets lost_majority nearest_reads open_files persistent_faults "
-        "*rescue* shared_volumes snapshot_operations stalls unavailable_chunkservers",
+        "*rescue* new_copysets shared_volumes snapshot_operations stalls unavailable_chunkservers",
         integration="block chaos playground/test_clone_space.py playground/test_corruption.py "
         "playground/test_crashes.py playground/test_faults.py playground/test_fencing.py playground/test_tenants.py "
         "playground/test_disk_processes.py playground/test_tls_mode.py playground/test_*_volumes.py "

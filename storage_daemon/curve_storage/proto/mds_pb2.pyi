@@ -1753,6 +1753,7 @@ class MetadataMark(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     RETIRED_FIELD_NUMBER: _builtins.int
     DELETED_POOLS_FIELD_NUMBER: _builtins.int
+    SHAPES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     term: _builtins.int
     stamp: _builtins.int
@@ -1766,6 +1767,10 @@ class MetadataMark(_message.Message):
     Omits the disks that were declared lost.
     """
     deleted_pools: _builtins.bytes
+    @_builtins.property
+    def shapes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolShape]:
+        """Omits local pools."""
+
     def __init__(
         self,
         *,
@@ -1776,14 +1781,46 @@ class MetadataMark(_message.Message):
         pools: _builtins.bytes = ...,
         retired: _builtins.bytes = ...,
         deleted_pools: _builtins.bytes = ...,
+        shapes: _abc.Iterable[Global___PoolShape] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "cluster_id", b"cluster_id", "deleted_pools", b"deleted_pools", "pools", b"pools", "retired", b"retired", "stamp", b"stamp", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "cluster_id", b"cluster_id", "deleted_pools", b"deleted_pools", "pools", b"pools", "retired", b"retired", "shapes", b"shapes", "stamp", b"stamp", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MetadataMark: _TypeAlias = MetadataMark  # noqa: Y015
+
+@_typing.final
+class PoolShape(_message.Message):
+    """What a restore must know about a pool, and cannot learn from the reports of its replicas."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    ZONES_FIELD_NUMBER: _builtins.int
+    COPYSETS_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    replicas: _builtins.int
+    zones: _builtins.int
+    copysets: _builtins.int
+    """Includes those that were given up."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        zones: _builtins.int = ...,
+        copysets: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copysets", b"copysets", "id", b"id", "replicas", b"replicas", "zones", b"zones"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PoolShape: _TypeAlias = PoolShape  # noqa: Y015
 
 @_typing.final
 class RegisterChunkServerRequest(_message.Message):

@@ -738,7 +738,7 @@ async def test_restore_does_not_wait_for_chunkservers_that_were_added_and_retire
 async def test_restore_does_not_wait_for_chunkservers_in_too_few_zones_for_a_copyset(scene: RestoreHarness) -> None:
     await scene.cluster.add_disks(6)
     for disk in scene.cluster.disks[3:]:
-        disk.up = disk.zone != "zone-0"
+        disk.up = disk.zone == "zone-0"
     await scene.restore(dict(scene.cluster.pairs))
     assert {kind for kind, _ in scene.found} == {"chunkserver_gone"}
 

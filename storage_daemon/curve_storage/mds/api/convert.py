@@ -35,7 +35,7 @@ from curve_storage.mds.state.records import (
 )
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.heartbeat import HeartbeatResult
-from curve_storage.mds.topology.metadata_mark import MetadataMark
+from curve_storage.mds.topology.metadata_mark import MetadataMark, PoolShape
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.disks import find_condition
 from curve_storage.mds.view.lost_data import has_lost_data
@@ -438,7 +438,8 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
 def mark(message: pb.MetadataMark) -> MetadataMark:
     """Convert the mark by which a chunkserver shows the newest state of the metadata that it has seen."""
     bitmaps = message.chunkservers, message.pools, message.retired, message.deleted_pools
-    return MetadataMark(message.cluster_id, message.term, message.stamp, *bitmaps)
+    shapes = tuple(PoolShape(each.id, each.replicas, each.zones, each.copysets) for each in message.shapes)
+    return MetadataMark(message.cluster_id, message.term, message.stamp, *bitmaps, shapes)
 
 
 def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
@@ -479,6 +480,7 @@ def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
             pools=mark.pools,
             retired=mark.retired,
             deleted_pools=mark.deleted_pools,
+            shapes=[pb.PoolShape(**each._asdict()) for each in mark.shapes],
         ),
     )
 

@@ -101,12 +101,18 @@ def _match(context: MdsContext, name: str) -> list[int]:
 
 
 def _has_ruined_copyset(context: MdsContext, disk: int) -> bool:
-    """Return whether a disk has the corrupt or missing replica of a copyset that has no intact one."""
+    """Return whether a disk has a corrupt or missing replica of a copyset that has too few intact ones for a quorum."""
     tables = context.tables
     now = context.clock.monotonic()
-    records = (tables.copysets[key] for key in tables.copysets_on_disk(disk))
-    # `monitor.lost` returns the members whose replica is corrupt or missing. `tables.lost` has those declared lost.
-    return any(context.monitor.lost(each, now).union(tables.lost).issuperset(each.members) for each in records)
+    processes = {each.id for each in tables.processes_of(disk)}
+    for key in tables.copysets_on_disk(disk):
+        record = tables.copysets[key]
+        # `monitor.lost` returns the members whose replica is corrupt or missing. `tables.lost` has those declared lost.
+        ruined = context.monitor.lost(record, now)
+        intact = set(record.members) - ruined - tables.lost
+        if not ruined.isdisjoint(processes) and len(intact) <= len(record.members) // 2:
+            return True
+    return False
 
 
 def _is_reported_member(context: MdsContext, member: int) -> bool:

@@ -89,12 +89,12 @@ class RescueProcedure:
         # Steps 1 and 2. A declared loss permits rescues only until it is marked as handled.
         if declared := [each for each in sorted(tables.lost) if not tables.chunkservers[each].is_loss_handled]:
             await self._choose_survivors()
-            await self._give_up_copysets()
+            await self._give_up(find_suspect_copysets(tables, self._context.monitor, self._context.clock.monotonic()))
             if tables.restore is None and not tables.rescuing:
                 await self._end_declarations(declared)
-        elif tables.restore is not None and tables.unestablished:
+        elif tables.restore is not None:
             # The restore waits for these copysets, whose creation may have been interrupted.
-            await self._give_up_copysets()
+            await self._give_up(tables.unestablished)
         # Read this after step 2. If a restore ended during that step, it has not marked the data of the new rescues.
         is_restoring = tables.restore is not None
         if is_restoring:
@@ -152,14 +152,12 @@ class RescueProcedure:
         for record in chosen:
             context.on_event("copyset_rescue_started", {"copyset": (record.pool, record.id), "rescue": record.rescue})
 
-    async def _give_up_copysets(self) -> None:
-        """Give up the copysets that have no survivor."""
+    async def _give_up(self, suspects: Collection[CopysetKey]) -> None:
+        """Give up those of these copysets that have no survivor."""
         context = self._context
-        tables = context.tables
         # After a restore, a disk that has yet to register may have a replica.
         if context.clock.monotonic() - context.monitor.started < context.config.heartbeat.grace:
             return
-        suspects = find_suspect_copysets(tables, context.monitor, context.clock.monotonic())
         if due := [key async for key in cooperatively(sorted(suspects)) if self._has_no_survivor(key)]:
             async with context.topology_lock:
                 await lost_copysets.give_up(

@@ -16,8 +16,7 @@ The leader of copyset (2, 1) now reports it, which has these results:
 - Pool 1 is renamed to "deleted-1". The administrator deletes it after accepting the restore.
 """
 
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -25,9 +24,10 @@ from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.memberships import find_forgotten_rescue
+from curve_storage.mds.topology.metadata_mark import PoolShape
 from curve_storage.mds.view.operations import LeaderReport
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, ReplicaReport
-from curve_storage.model.pool_names import local_pool_name, split_pool_name
+from curve_storage.model.pool_names import is_local_pool, local_pool_name, split_pool_name
 
 
 def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
@@ -38,14 +38,14 @@ def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     return sorted(key for key in unknown if key[0] not in tables.deleted_pools)
 
 
-def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:
+def recover_records(tables: Tables, monitor: ClusterMonitor, shapes: Mapping[int, PoolShape]) -> list[EtcdRecord]:
     """Return the records to store for the unrecorded copysets that have a leader, need a rescue, or are new.
 
-    Each pool precedes its copysets.
+    Each pool precedes its copysets. `shapes` has what the disks remember about each pool, by its ID.
     """
     new_copysets = _recover_copysets(tables, monitor)
     new_pools = {
-        pool_id: _recover_pool(tables, monitor, copysets)
+        pool_id: _recover_pool(tables, monitor, copysets, shapes.get(pool_id))
         for pool_id, copysets in new_copysets.items()
         if pool_id not in tables.pools
     }
@@ -91,6 +91,9 @@ def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -
         return monitor.leaders[key]
     reports = (monitor.servers[holder].replicas[key] for holder in sorted(monitor.holders[key]))
     newest = max(reports, key=lambda report: report.epoch)
+    # The report of a damaged replica has no members.
+    if not newest.voters:
+        return None
     # Any lost disk counts, because the replica may have missed the change that made that disk a voter.
     return newest if tables.lost or monitor.is_unused(key) else None
 
@@ -105,15 +108,20 @@ def find_reported(monitor: ClusterMonitor) -> set[int]:
     }
 
 
-def _recover_pool(tables: Tables, monitor: ClusterMonitor, copysets: list[CopysetRecord]) -> PoolRecord:
+def _recover_pool(
+    tables: Tables, monitor: ClusterMonitor, copysets: list[CopysetRecord], shape: PoolShape | None
+) -> PoolRecord:
     """Build the record of the pool to which these recovered copysets belong, without counting them yet."""
     first = copysets[0]
     # A member that has sent heartbeats is registered. Its registration has the pool's name and kind.
     key = (first.pool, first.id)
     member = tables.chunkservers[monitor.leaders[key].leader if key in monitor.leaders else min(monitor.holders[key])]
-    # A single copyset can be in the middle of a change, so take the most common number of members, and the most zones.
-    [(replicas, _)] = Counter(len(each.members) for each in copysets).most_common(1)
-    zones = max(count_zones(tables, each.members) for each in copysets)
+    if shape is not None:
+        replicas, zones = shape.replicas, shape.zones
+    else:
+        # The pool is local, or so new that no disk has stored its shape.
+        replicas = 1 if is_local_pool(member.pool) else max(len(each.members) for each in copysets)
+        zones = max(count_zones(tables, each.members) for each in copysets)
     return PoolRecord(
         id=first.pool,
         name=member.pool,

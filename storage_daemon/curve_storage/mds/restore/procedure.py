@@ -112,13 +112,13 @@ class RestoreProcedure:
         """Run all steps of the restore."""
         tables = self._context.tables
         while True:
-            silent = await self._await_chunkservers()
+            silent_pools = await self._await_chunkservers()
             lost = set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)
             self._inventory = await inventory.take_in_passes(self._ask_copysets)
             # A further loss changes which disks to wait for, and which replies and records can be trusted.
             if lost == (set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)):
                 break
-        await self._apply_inventory(silent_chunkservers.find_pools_with_unknown_losses(tables, silent))
+        await self._apply_inventory(silent_pools)
 
     async def _apply_inventory(self, silent_pools: set[int]) -> None:
         """Store the records that follow from the inventory, and end the restore.
@@ -145,14 +145,14 @@ class RestoreProcedure:
 
     # ---- Chunkservers and copysets
 
-    async def _await_chunkservers(self) -> dict[int, set[int]]:
+    async def _await_chunkservers(self) -> set[int]:
         """Wait for chunkserver reports, and record the pools and copysets that they reveal.
 
         The grace period is the time that a new leader gives the chunkservers to report. This always takes all of it,
         because the number of chunkservers is unknown.
 
         Returns:
-            The lost chunkservers that could have held all replicas of a copyset, by the ID of its pool.
+            The IDs of the pools in which lost disks could have held all replicas of a copyset.
         """
         context = self._context
         self.status = "waiting for chunkservers to report"
@@ -168,16 +168,17 @@ class RestoreProcedure:
             # Record the copysets that chunkservers report but that the backup lacks. An established one is recorded
             # only once it has a leader or needs a rescue, so those that remain unrecorded are waited for below.
             async with context.topology_lock:
-                await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
+                shapes = self._version_guard.latest_pool_shapes()
+                await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor, shapes))
             leaderless = pools.unrecorded(context.tables, context.monitor)
             # These silent chunkservers could hold all replicas of a copyset. `latest_topology` has the IDs of the
             # chunkservers and pools that existed when the metadata was lost, as the other disks remember them.
             silent = silent_chunkservers.find_awaited(
-                context.tables, context.monitor, *self._version_guard.latest_topology()
+                context.tables, context.monitor, *self._version_guard.latest_topology(), shapes
             )
             awaited = sorted({each for members in silent.values() for each in members} - context.tables.lost)
             if not (leaderless or awaited or context.tables.unestablished):
-                return silent
+                return set(silent)
             if leaderless:
                 await self._wait_for(dict.fromkeys(leaderless, "no leader"))
                 continue

@@ -2,12 +2,14 @@
 
 A copyset that was added after the backup has no record, so the restore learns of it only when one of its members
 reports it. A chunkserver is *silent* until it has listed its replicas. The restore need not wait for every silent one,
-but only while they could be a quorum of some copyset. A quorum is reason enough, because the other members may have no
-replica to report, as during a rebuild.
+but only while they could be all the members of some copyset.
 
-For example, the copysets of a pool have three replicas in three zones. If only zone A has silent chunkservers, each
-copyset has a replica in another zone, which has been reported. If a chunkserver in zone B is silent too, the restore
+For example, the copysets of a pool have three replicas in three zones. If only zones A and B have silent chunkservers,
+each copyset has a member in another zone, which has reported it. If a chunkserver in zone C is silent too, the restore
 waits for all of them.
+
+That third member may lack its replica, as during a rebuild. The disks therefore also remember how many copysets each
+pool had. While the restore knows of fewer, it waits if the silent chunkservers could be just a quorum of the members.
 
 A disk that an administrator has declared *lost* never reports, and the restore does not wait for it. It still counts as
 silent here, so that the restore can warn of the data that it may have held. The exception is a disk that was out of use
@@ -22,6 +24,7 @@ from collections.abc import Mapping
 from curve_storage.mds.restore.pools import count_zones, find_reported
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.topology.metadata_mark import PoolShape
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ClusterMonitor
 
@@ -30,12 +33,16 @@ UNKNOWN_POOL = 0
 
 
 def find_awaited(
-    tables: Tables, monitor: ClusterMonitor, latest_chunkservers: set[int], latest_pools: set[int]
+    tables: Tables,
+    monitor: ClusterMonitor,
+    latest_chunkservers: set[int],
+    latest_pools: set[int],
+    latest_shapes: Mapping[int, PoolShape],
 ) -> dict[int, set[int]]:
     """Return the IDs of the silent chunkservers that could hold all the data of a copyset, by the ID of its pool.
 
     `latest_chunkservers` and `latest_pools` are the IDs that were in use when the metadata was lost. Every disk stores
-    these lists, so they include what the backup lacks.
+    these lists and the pools' `latest_shapes`, so they include what the backup lacks.
     """
     reported = find_reported(monitor)
     awaited: dict[int, set[int]] = {}
@@ -51,35 +58,17 @@ def find_awaited(
     # These chunkservers have no record with their place, so each may be in any pool and zone.
     unregistered = {each for each in latest_chunkservers if not _has_registered(tables, each)}
     recently_lost = (latest_chunkservers & tables.lost) - unregistered
+    known_copysets = tables.count_all_copysets()
     for pool in tables.pools.values():
         lost = {each for each in recently_lost if tables.chunkservers[each].place == pool.place}
         silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
-        # A quorum is all members except for the largest minority, such as 1 of 3.
-        if _could_be_members(tables, silent, pool, except_for=(pool.replicas - 1) // 2):
+        lacks_copysets = pool.id in latest_shapes and known_copysets[pool.id] < latest_shapes[pool.id].copysets
+        # This many members may have reported without revealing the copyset.
+        empty = (pool.replicas - 1) // 2 if lacks_copysets else 0
+        could_hold_copyset = len(silent) >= pool.replicas - empty and count_zones(tables, silent) >= pool.zones - empty
+        if could_hold_copyset:
             awaited[pool.id] = silent
     return awaited
-
-
-def find_pools_with_unknown_losses(tables: Tables, lost: Mapping[int, set[int]]) -> set[int]:
-    """Return the IDs of the pools that may have lost a copyset of which neither the backup nor a report tells.
-
-    `lost` is the last result of `find_awaited`, in which all chunkservers have been declared lost.
-    """
-    rescued = {pool for pool, _ in tables.rescuing}
-    # In a pool with a rescue, all data is already reported as possibly incomplete. That warning is enough for the rare
-    # copyset that had replicas on only a quorum of its members. A pool with a rescue is therefore returned only if the
-    # lost disks could be all the members of a copyset.
-    return {
-        pool
-        for pool, disks in lost.items()
-        if pool not in rescued or _could_be_members(tables, disks, tables.pools[pool], except_for=0)
-    }
-
-
-def _could_be_members(tables: Tables, chunkservers: set[int], pool: PoolRecord, *, except_for: int) -> bool:
-    """Return whether chunkservers could be the members of one of a pool's copysets, except for this many of them."""
-    has_enough_zones = count_zones(tables, chunkservers) >= pool.zones - except_for
-    return has_enough_zones and len(chunkservers) >= pool.replicas - except_for
 
 
 def _has_registered(tables: Tables, chunkserver: int) -> bool:

@@ -630,6 +630,12 @@ class Tables:
         """Return the records of each disk's processes, in the order of the disks' IDs."""
         return [self.processes_of(disk) for disk in sorted({each.disk_id for each in self.chunkservers.values()})]
 
+    def count_all_copysets(self) -> Tally[int]:
+        """Return the number of copysets that each pool has ever had, including the lost ones, by pool ID."""
+        counts = Tally(pool for pool, _ in self.lost_copysets)
+        counts.update({pool: len(keys) for pool, keys in self.pool_copysets.items()})
+        return counts
+
     def copysets_on_disk(self, chunkserver: int) -> set[CopysetKey]:
         """Return the copysets of all processes on the disk of a chunkserver."""
         ids = {chunkserver, *(each.id for each in self.processes_of(chunkserver))}

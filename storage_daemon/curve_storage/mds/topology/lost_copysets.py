@@ -22,9 +22,15 @@ from curve_storage.mds.state.tables import CopysetKey
 async def give_up(context: MdsContext, keys: Iterable[CopysetKey]) -> None:
     """Record that these copysets are permanently lost. The caller must hold the topology lock."""
     tables = context.tables
-    is_restoring = tables.restore is not None
+
+    def has_unknown_contents(key: CopysetKey) -> bool:
+        # An unestablished copyset got no data before the backup. Later data would be on some disk, unless that is lost.
+        return tables.restore is not None and (tables.copysets[key].established or bool(tables.lost))
+
     async for batch in batches(sorted(keys), MAX_CHANGES // 2):
-        lost = [LostCopysetRecord(pool=pool, id=number, has_unknown_contents=is_restoring) for pool, number in batch]
+        lost = [
+            LostCopysetRecord(pool=key[0], id=key[1], has_unknown_contents=has_unknown_contents(key)) for key in batch
+        ]
         await context.state.commit(*lost, delete=[tables.copysets[key] for key in batch])
         context.operations.cancel(batch, "the copyset is lost", context.clock.monotonic())
         context.on_event("copysets_lost", {"copysets": [f"{pool}/{number}" for pool, number in batch]})

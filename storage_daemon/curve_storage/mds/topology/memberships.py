@@ -30,7 +30,7 @@ from curve_storage.mds.view.reports import ReplicaReport
 
 async def store_reported(context: MdsContext, chunkserver: int, keys: list[CopysetKey]) -> None:
     """Store in etcd what a chunkserver's heartbeat has revealed about the members of these copysets."""
-    # A new copyset can also become established because a member has fallen silent, which changes no report.
+    # A new copyset can also become established because a member has gone offline, which changes no report.
     keys = sorted((context.monitor.servers[chunkserver].replicas.keys() & context.tables.unestablished).union(keys))
     # Most heartbeats change nothing, and need not wait for the lock. The others are examined again under it.
     if not any(_updated_record(context, chunkserver, key) for key in keys):

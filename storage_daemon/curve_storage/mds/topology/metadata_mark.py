@@ -11,6 +11,21 @@ KEPT_TERMS = 512
 """The number of recent leadership terms that the cluster record lists."""
 
 
+class PoolShape(NamedTuple):
+    """What a restore must know about a pool, and cannot learn from the reports of its replicas.
+
+    Attributes:
+        replicas: The number of members that a copyset should have. It has fewer during a rebuild and after a rescue.
+        zones: The number of zones that those members must span.
+        copysets: The number of copysets that the pool has ever had, including those that were given up.
+    """
+
+    id: int
+    replicas: int
+    zones: int
+    copysets: int
+
+
 class MetadataMark(NamedTuple):
     """The newest version of the MDS metadata that a chunkserver has seen, as stored on its disk.
 
@@ -24,6 +39,7 @@ class MetadataMark(NamedTuple):
         pools: A bitmap of the IDs of the pools at that version.
         retired: A bitmap of the IDs of those servers that had been emptied and retired. It omits the lost ones.
         deleted_pools: A bitmap of the IDs of the pools that had been deleted.
+        shapes: The shape of each pool at that version. Local pools are omitted, because every node may have some.
     """
 
     cluster: str = ""
@@ -33,6 +49,7 @@ class MetadataMark(NamedTuple):
     pools: bytes = b""
     retired: bytes = b""
     deleted_pools: bytes = b""
+    shapes: tuple[PoolShape, ...] = ()
 
 
 NO_MARK = MetadataMark()
@@ -100,6 +117,10 @@ class NewestMarks:
 
     def pool_ids(self) -> set[int]:
         return {each for mark in self._marks for each in _from_bitmap(mark.pools)}
+
+    def pool_shapes(self) -> dict[int, PoolShape]:
+        """Return the shapes by pool ID. Where the marks differ, that with the most copysets is taken."""
+        return {shape.id: shape for shape in sorted(shape for mark in self._marks for shape in mark.shapes)}
 
     def retired_ids(self) -> set[int]:
         return {each for mark in self._marks for each in _from_bitmap(mark.retired)}

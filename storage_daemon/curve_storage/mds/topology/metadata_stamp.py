@@ -20,7 +20,7 @@ import msgspec
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.topology.confirmation import Confirmation
-from curve_storage.mds.topology.metadata_mark import KEPT_TERMS, NO_MARK, MetadataMark, to_bitmap
+from curve_storage.mds.topology.metadata_mark import KEPT_TERMS, NO_MARK, MetadataMark, PoolShape, to_bitmap
 from curve_storage.mds.view.builder import RETIRED
 
 STAMP = "stamp"
@@ -125,6 +125,18 @@ class StampIssuer:
             in_use = {record.id for record in tables.chunkservers.values() if record.admin != RETIRED}
             retired = tables.chunkservers.keys() - in_use - tables.lost
             version = tables.cluster.cluster_id, tables.cluster.terms[-1][0], tables.counters[STAMP]
-            self._mark = MetadataMark(*version, *map(to_bitmap, (in_use, tables.pools, retired, tables.deleted_pools)))
+            counts = tables.count_all_copysets()
+            self._mark = MetadataMark(
+                *version,
+                chunkservers=to_bitmap(in_use),
+                pools=to_bitmap(tables.pools),
+                retired=to_bitmap(retired),
+                deleted_pools=to_bitmap(tables.deleted_pools),
+                shapes=tuple(
+                    PoolShape(id=pool.id, replicas=pool.replicas, zones=pool.zones, copysets=counts[pool.id])
+                    for _, pool in sorted(tables.pools.items())
+                    if not pool.is_local
+                ),
+            )
             self._commits_at_mark = state.commits
         return self._mark

@@ -33,7 +33,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import Transport
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.topology.confirmation import MAX_WITNESSES, Confirmation
-from curve_storage.mds.topology.metadata_mark import MetadataMark, NewestMarks, is_from_lost_history
+from curve_storage.mds.topology.metadata_mark import MetadataMark, NewestMarks, PoolShape, is_from_lost_history
 from curve_storage.mds.topology.metadata_stamp import STAMP, StampIssuer
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.telemetry import logs
@@ -101,6 +101,10 @@ class MetadataVersionGuard:
         They come from the newest metadata versions (marks) that chunkservers have reported during a restore.
         """
         return self._marks_for_restore.chunkserver_ids(), self._marks_for_restore.pool_ids()
+
+    def latest_pool_shapes(self) -> dict[int, PoolShape]:
+        """Return the shapes of the pools by ID, from the marks of `latest_topology`."""
+        return self._marks_for_restore.pool_shapes()
 
     def latest_removals(self) -> tuple[set[int], set[int]]:
         """Return the IDs of the retired chunkservers and of the deleted pools, from the marks of `latest_topology`."""

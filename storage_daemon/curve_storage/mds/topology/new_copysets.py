@@ -16,7 +16,7 @@ of its pool has reported or is lost (see `mds.rescue.survivors`), and a copyset 
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view import disks
-from curve_storage.mds.view.reports import ClusterMonitor
+from curve_storage.mds.view.reports import ClusterMonitor, OnlineState
 
 
 def may_create_voters(tables: Tables, record: CopysetRecord) -> bool:
@@ -32,6 +32,11 @@ def may_establish(tables: Tables, monitor: ClusterMonitor, record: CopysetRecord
         return True
     if monitor.is_unused(key):
         return False
-    # The other members have elected a leader. A working member is about to create its replica, which is cheaper than
-    # rebuilding it. One that is down must not keep the copyset from getting data.
-    return tables.restore is not None or all(disks.is_gone(tables, monitor, member, now) for member in absent)
+    if tables.restore is not None:
+        return True
+    # A member that returns soon still creates its replica, and restores the copyset's redundancy at once. Only one
+    # whose replicas are rebuilt anyway must not keep the copyset from getting data.
+    return all(
+        member in tables.lost or disks.has_failed(monitor, member) or monitor.online(member, now) is OnlineState.OFFLINE
+        for member in absent
+    )

@@ -386,6 +386,8 @@ class ClusterMonitor:
             self.is_available(record, now, allow_handover=True)
             and len(record.members) >= replicas
             and all(self.has_reported(m) and self.online(m, now) is OnlineState.ONLINE for m in record.members)
+            # A missing replica counts here at once, so that nobody stops another member during the grace period.
+            and all((record.pool, record.id) in self.servers[m].replicas for m in record.members)
             and not self.lost(record, now)
             and not self.halted(record)
             and not self.behind(record)

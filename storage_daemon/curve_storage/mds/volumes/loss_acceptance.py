@@ -67,6 +67,12 @@ class LossAcceptance:
                     where=tables.path(entry),
                     todo="Add disks to the pool and retry, or delete the volume",
                 )
+            if not tables.unestablished.isdisjoint(copysets):
+                raise Unavailable(
+                    "cannot accept the loss yet: the copysets that replace the lost ones are still being created",
+                    where=tables.path(entry),
+                    todo="Start the disks that `curve status` reports as down, and retry",
+                )
             if zeros:
                 entry = replace(entry, labels=entry.labels | {LOST_LABEL: str(zeros)})
                 await context.state.commit(entry)

@@ -7,6 +7,7 @@ enough servers have confirmed its metadata. This module therefore stores any ver
 
 The mark's fields `chunkservers` and `pools` are bitmaps of the IDs that existed at that version. A restore of the
 metadata learns from them what was added after its backup, and from `retired` and `deleted_pools` what was removed.
+`shapes` has each pool's numbers of replicas, zones and copysets.
 
 The file also holds three values that the next start needs:
 
@@ -68,6 +69,7 @@ class MetadataVersionFile:
                 chunkservers=bytes.fromhex(body.get("chunkservers", "")), pools=bytes.fromhex(body.get("pools", "")),
                 retired=bytes.fromhex(body.get("retired", "")),
                 deleted_pools=bytes.fromhex(body.get("deleted_pools", "")),
+                shapes=[mds_pb2.PoolShape(**each) for each in body.get("shapes", ())],
             )  # fmt: skip
             self.now_ms = int(body.get("now_ms", 0))
             self.kept_ms = int(body.get("kept_ms", self.now_ms))
@@ -108,6 +110,10 @@ class MetadataVersionFile:
                 "kept_ms": kept_ms, "election_timeout_ms": timeout_ms,
                 "chunkservers": received.chunkservers.hex(), "pools": received.pools.hex(),
                 "retired": received.retired.hex(), "deleted_pools": received.deleted_pools.hex(),
+                "shapes": [
+                    {"id": each.id, "replicas": each.replicas, "zones": each.zones, "copysets": each.copysets}
+                    for each in received.shapes
+                ],
             }
         )  # fmt: skip
         try:
