@@ -184,8 +184,9 @@ class Catalog:
         """Raise FailedPrecondition if the present cluster has backed up a PVC, so that the former's data is old."""
         if (present_cluster, claim) in self._backed_up:
             raise FailedPrecondition(
-                "an earlier PVC of this name has been restored, and has newer backups since",
-                todo=f"An administrator can restore its newest data with `kubectl curve restore`. {FOR_EMPTY_VOLUME}",
+                "an earlier PVC of this name has newer backups in the present cluster",
+                todo="An administrator can restore its newest data with `kubectl curve restore`. "
+                f"{describe_choices(claim)}",
             )
 
     def _list_history(self, claim: str) -> list[ClaimBackup]:

@@ -133,7 +133,7 @@ class AutoRestore:
         earlier = None if is_chosen_by_user else record.value.find_delivered(str(former))
         if earlier and not _is_reinstalled(claim, earlier):
             reason = f"an earlier PVC of this name has been restored from cluster {former}"
-        elif restore := await self._choose(request, claim, former, is_repeated=earlier is not None):
+        elif restore := await self._choose(request, claim, former):
             await record.store(request.name, restore)
             return await self._restore(request, context, record)
         else:
@@ -144,27 +144,18 @@ class AutoRestore:
         return response
 
     async def _choose(
-        self,
-        request: csi.CreateVolumeRequest,
-        claim: PersistentVolumeClaim,
-        former: FormerCluster,
-        *,
-        is_repeated: bool,
+        self, request: csi.CreateVolumeRequest, claim: PersistentVolumeClaim, former: FormerCluster
     ) -> Restore | None:
-        """Choose the backup of a PVC, or return None if it certainly has none. Raises if the PVC must wait.
-
-        `is_repeated` says that an earlier PVC of the same name has already been restored from the former cluster.
-        """
+        """Choose the backup of a PVC, or return None if it certainly has none. Raises if the PVC must wait."""
         name = f"{claim.namespace}/{claim.name}"
         chosen_id = claim.metadata.annotations.get(RESTORE_FROM)
         try:
             backups = await self._listing.get_catalog(former)
-            if is_repeated:
-                # This fails if the present cluster has backed up that earlier PVC, because the former's data is older.
-                backups.check_not_superseded(name, await self._backend.cluster_id())
             backup = backups.choose(name) if chosen_id is None else backups.find(name, chosen_id)
             if backup is None:
                 return None
+            if chosen_id is None:
+                backups.check_not_superseded(name, await self._backend.cluster_id())
             volume = NewVolume(
                 is_shared=self._is_shared,
                 is_encrypted=await self._is_class_encrypted(request),

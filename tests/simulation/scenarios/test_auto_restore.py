@@ -22,6 +22,7 @@ from curve_csi.fs.volume_id import VolumeId
 from curve_csi.kube.nodes import create_node_directory
 from curve_csi.options import Options
 from curve_csi.proto import csi_pb2 as csi
+from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube.client import KubeClient
 from curve_kube.connection import Request
@@ -364,15 +365,31 @@ def test_claim_that_is_deleted_with_its_release_is_neither_empty_nor_old(former_
         assert await new.provision(new.add_claim(**owned_by("second"))) == "bbbb"
         helm = {HELM_RELEASE: "shop"}
         for _ in range(2):
-            claim = new.add_claim(annotations=helm)
-            assert await new.provision(claim) == "bbbb"
+            assert await new.provision(new.add_claim(annotations=helm)) == "bbbb"
 
+    run(former_block, scenario)
+
+
+@pytest.mark.parametrize("first", ["restored itself", "had a source", "opted out", "had another time"])
+def test_reinstalled_claim_waits_if_the_present_cluster_has_backed_it_up(former_block: Former, first: str) -> None:
+    async def scenario(new: NewCluster) -> None:
+        helm = {HELM_RELEASE: "shop"}
+        claim = new.add_claim(annotations=helm | ({RESTORE_FROM: NO_BACKUP} if first == "opted out" else {}))
+        source = {"snapshot": {"snapshot_id": BACKUP_BY_UUID + former_block.backups[-1]}}
+        if first == "had another time":
+            new.backup_spec["restoreFrom"]["at"] = "2100-01-01T00:00Z"
+        await new.create_volume(claim, volume_content_source=source if first == "had a source" else None)
+        new.backup_spec["restoreFrom"].pop("at", None)
         volume = mds_pb2.VolumeRef(path=f"/csi/pvc-{claim['metadata']['uid']}")
         request = backups_pb2.CreateBackupRequest(volume=volume, name="nightly", labels=LABELS)
         await new.service.finish((await new.service.manager.create_backup(request)).id)
         await asyncio.sleep(REUSE_SECONDS)
-        with pytest.raises(FailedPrecondition, match=f"has newer backups since.*{RESTORE_FROM}=none"):
-            await new.create_volume(new.add_claim(annotations=helm))
+
+        claim = new.add_claim(annotations=helm)
+        with pytest.raises(FailedPrecondition, match=f"has newer backups.*{RESTORE_FROM}=ID.*{RESTORE_FROM}=none"):
+            await new.create_volume(claim)
+        claim["metadata"]["annotations"] = {RESTORE_FROM: former_block.backups[-1]}
+        assert await new.provision(claim) == "bbbb"
 
     run(former_block, scenario)
 
