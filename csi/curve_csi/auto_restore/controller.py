@@ -31,6 +31,7 @@ from curve_csi.server.status_codes import SourceNotFound
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec.labels import claim_labels
 from curve_kube.client import KubeClient
+from curve_kube.objects.core import Namespace
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import HELM_RELEASE, Manifest, ObjectReference
 from curve_kube.objects.storage import PersistentVolumeClaim
@@ -131,10 +132,11 @@ class AutoRestore:
                 )
             return await self._pass_on(request, context)
         earlier = None if is_chosen_by_user else record.value.find_delivered(str(former))
-        if earlier and not _is_reinstalled(claim, earlier):
+        namespace = await self._kube.require(Namespace, claim.namespace)
+        if earlier and not _is_reinstalled(claim, namespace, earlier):
             reason = f"an earlier PVC of this name has been restored from cluster {former}"
         elif restore := await self._choose(request, claim, former):
-            await record.store(request.name, restore)
+            await record.store(request.name, replace(restore, namespace_uid=namespace.uid))
             return await self._restore(request, context, record)
         else:
             reason = f"cluster {former} has no backup of it"
@@ -209,15 +211,17 @@ def _wants_empty_volume(claim: PersistentVolumeClaim) -> bool:
     return claim.metadata.annotations.get(RESTORE_FROM) == NO_BACKUP or (owner is not None and owner.kind == "Pod")
 
 
-def _is_reinstalled(claim: PersistentVolumeClaim, earlier: Restore) -> bool:
+def _is_reinstalled(claim: PersistentVolumeClaim, namespace: Namespace, earlier: Restore) -> bool:
     """Return whether a PVC's predecessor may have been deleted with its release, and not to get rid of its data.
 
-    Helm uninstalls a release that has failed. That deletes the release's PVCs, and those that its objects own.
+    Helm uninstalls a release that has failed. That deletes the release's PVCs, and those that its objects own. By
+    default, the PVCs of a StatefulSet are neither, and are deleted only with their namespace.
     """
+    if HELM_RELEASE in claim.metadata.annotations or earlier.namespace_uid not in ("", namespace.uid):
+        return True
     owners = _list_owners(claim)
     # Owners that were deleted and installed again have new UIDs.
-    has_new_owners = bool(owners or earlier.owners) and set(owners).isdisjoint(earlier.owners)
-    return HELM_RELEASE in claim.metadata.annotations or has_new_owners
+    return bool(owners or earlier.owners) and set(owners).isdisjoint(earlier.owners)
 
 
 def _list_owners(claim: PersistentVolumeClaim) -> tuple[str, ...]:

@@ -32,6 +32,7 @@ class Restore(msgspec.Struct, frozen=True, kw_only=True):
         size: The bytes that the backup needs.
         is_delivered: Whether the volume was ready while its PVC still existed. Only that uses up the backup.
         owners: The UIDs of the objects that owned the PVC then, such as its StatefulSet.
+        namespace_uid: The UID of the PVC's namespace, or "" in the record of an earlier version.
     """
 
     former: str
@@ -40,6 +41,7 @@ class Restore(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     is_delivered: bool = False
     owners: tuple[str, ...] = ()
+    namespace_uid: str = ""
 
 
 class ClaimRecord(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube.client import KubeClient
 from curve_kube.connection import Request
+from curve_kube.objects.core import Namespace
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import HELM_RELEASE, Manifest
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
@@ -163,6 +164,8 @@ class NewCluster:
         self.api.add(
             CurveCluster, {"metadata": {"name": "curve", "namespace": "system"}, "spec": {"backup": self.backup_spec}}
         )
+        self.namespace = {"name": "shop", "uid": "first"}
+        self.api.add(Namespace, {"metadata": self.namespace})
         self._is_shared = former.is_shared
         self.empty: object = {} if former.is_shared else "...."
         self.restart_controller()
@@ -366,6 +369,16 @@ def test_claim_that_is_deleted_with_its_release_is_neither_empty_nor_old(former_
         helm = {HELM_RELEASE: "shop"}
         for _ in range(2):
             assert await new.provision(new.add_claim(annotations=helm)) == "bbbb"
+
+    run(former_block, scenario)
+
+
+def test_claim_of_a_recreated_namespace_gets_its_backup_once_more(former_block: Former) -> None:
+    async def scenario(new: NewCluster) -> None:
+        assert await new.provision(new.add_claim()) == "bbbb"
+        new.namespace["uid"] = "second"
+        assert await new.provision(new.add_claim()) == "bbbb"
+        assert await new.provision(new.add_claim()) == new.empty
 
     run(former_block, scenario)
 
