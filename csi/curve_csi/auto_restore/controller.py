@@ -216,12 +216,23 @@ def _is_reinstalled(claim: PersistentVolumeClaim, namespace: Namespace, earlier:
 
     Helm uninstalls a release that has failed. That deletes the release's PVCs, and those that its objects own. By
     default, the PVCs of a StatefulSet are neither, and are deleted only with their namespace.
+
+    Raises:
+        FailedPrecondition: The PVC must wait, because its owners do not tell.
     """
     if HELM_RELEASE in claim.metadata.annotations or earlier.namespace_uid not in ("", namespace.uid):
         return True
     owners = _list_owners(claim)
+    # A StatefulSet adds itself as the owner only after it has created the PVC, so a missing owner proves nothing.
+    if bool(owners) != bool(earlier.owners):
+        raise FailedPrecondition(
+            "cannot restore the PVC: an earlier PVC of this name has been restored, and only one of the two has an "
+            "owner, so it is unknown whether that PVC was deleted on purpose",
+            todo="A StatefulSet adds the owner within seconds. "
+            + catalog.describe_choices(f"{claim.namespace}/{claim.name}"),
+        )
     # Owners that were deleted and installed again have new UIDs.
-    return bool(owners or earlier.owners) and set(owners).isdisjoint(earlier.owners)
+    return bool(owners) and set(owners).isdisjoint(earlier.owners)
 
 
 def _list_owners(claim: PersistentVolumeClaim) -> tuple[str, ...]:

@@ -383,6 +383,19 @@ def test_claim_of_a_recreated_namespace_gets_its_backup_once_more(former_block: 
     run(former_block, scenario)
 
 
+@pytest.mark.parametrize(("owner", "content"), [("first", "...."), ("second", "bbbb")])
+def test_claim_waits_for_its_owner_if_its_predecessor_had_one(former_block: Former, owner: str, content: str) -> None:
+    async def scenario(new: NewCluster) -> None:
+        await new.create_volume(new.add_claim(ownerReferences=[{"kind": "StatefulSet", "uid": "first"}]))
+        claim = new.add_claim()
+        with pytest.raises(FailedPrecondition, match=f"has an owner.*{RESTORE_FROM}=none"):
+            await new.create_volume(claim)
+        claim["metadata"]["ownerReferences"] = [{"kind": "StatefulSet", "uid": owner}]
+        assert await new.provision(claim) == content
+
+    run(former_block, scenario)
+
+
 @pytest.mark.parametrize("first", ["restored itself", "had a source", "opted out", "had another time"])
 def test_reinstalled_claim_waits_if_the_present_cluster_has_backed_it_up(former_block: Former, first: str) -> None:
     async def scenario(new: NewCluster) -> None:
