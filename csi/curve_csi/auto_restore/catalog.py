@@ -19,7 +19,7 @@ import msgspec
 from curve_csi.snapshots.claims import size_of
 from curve_kube.restore_rules import Condition, NamespaceHistory, Recency, claim_of_backup, is_as_of
 from curve_storage.client.backups import to_exception
-from curve_storage.errors import Corruption, FailedPrecondition
+from curve_storage.errors import FailedPrecondition
 from curve_storage.model.backup_series import series_of
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL, NO_BACKUP, RESTORE_FROM
@@ -204,10 +204,7 @@ class Catalog:
             error = to_exception(backup.error)
             # A series without any readable backup may belong to any PVC.
             is_owner_unknown = series not in self._readable_series
-            # One corrupt object must not hold up all the PVCs that have readable backups. A missing key does hold them
-            # up, because it hides every backup since the rotation that introduced the key.
-            is_tolerated = bool(history) and isinstance(error, Corruption)
-            if series in own_series or (is_owner_unknown and not is_tolerated):
+            if series in own_series or is_owner_unknown:
                 raise FailedPrecondition(
                     f"the backup {backup.id} may be its newest one, but is unreadable: {error}",
                     todo=f"Make that backup readable, or delete it. {describe_choices(claim)}",

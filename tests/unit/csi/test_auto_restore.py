@@ -106,7 +106,7 @@ def test_tenant_cannot_name_the_backup_of_another_claim_or_cluster() -> None:
     [
         (unreadable(series=1), {DATA}),
         (unreadable(series=3), set()),
-        (unreadable(series=9), {"shop/new"}),
+        (unreadable(series=9), {DATA, "shop/log", "shop/new"}),
         (unreadable(series=9, code=FailedPrecondition.code), {DATA, "shop/log", "shop/new"}),
         (backup(2, lost_ranges="0-4095"), {DATA}),
     ],
