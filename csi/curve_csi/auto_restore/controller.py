@@ -4,7 +4,7 @@ The *setting* is `spec.backup.restoreFrom` of the CurveCluster, which names the 
 from the API server instead of a cache, so that no PVC gets an empty volume because the setting has not arrived yet.
 
 The chosen backup is recorded before anything is created. A repeated call then continues that restore, even if the
-bucket or the setting has changed.
+bucket or the setting has changed. Only the PVC's annotation can end it.
 
 Each PVC name normally gets its backup once. After the data has been *delivered* to a PVC, a later PVC of that name is
 empty, because the user may have deleted the first one to get rid of its data. `_is_reinstalled` has the exception.
@@ -37,6 +37,7 @@ from curve_kube.objects.meta import HELM_RELEASE, Manifest, ObjectReference
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
+from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.telemetry.claims import CLAIM_LABEL, NO_BACKUP, RESTORE_FROM
 from curve_storage.units import format_time
 
@@ -77,7 +78,7 @@ class AutoRestore:
             return await self._pass_on(request, context)
         record = StoredRecord(self._kube, self._namespace, await self._backend.cluster_id(), name)
         await record.load()
-        if request.name in record.value.restores:
+        if (begun := record.value.restores.get(request.name)) and not _wants_other_backup(claim, begun):
             return await self._restore(request, context, record)
         # The provisioner deletes the volume of a PVC that is gone, so it need not be filled.
         if claim is None:
@@ -113,8 +114,7 @@ class AutoRestore:
     async def _create_for_new_claim(
         self, request: csi.CreateVolumeRequest, context: Any, claim: PersistentVolumeClaim, record: StoredRecord
     ) -> csi.CreateVolumeResponse:
-        """Create the volume of a PVC whose restore has not begun, either from a backup or empty."""
-        # A user can name a particular backup in this annotation, which overrides the rule of one restore for each name.
+        """Create the volume of a PVC that has no restore to continue, either from a backup or empty."""
         is_chosen_by_user = RESTORE_FROM in claim.metadata.annotations
         spec = await self._read_spec()
         # A new CurveCluster can *adopt* the disks of an old one, whose volumes then have data but no PersistentVolumes.
@@ -136,6 +136,8 @@ class AutoRestore:
         if earlier and not _is_reinstalled(claim, namespace, earlier):
             reason = f"an earlier PVC of this name has been restored from cluster {former}"
         elif restore := await self._choose(request, claim, former):
+            if is_chosen_by_user:
+                await self._cancel_restores(request)
             await record.store(request.name, replace(restore, namespace_uid=namespace.uid))
             return await self._restore(request, context, record)
         else:
@@ -168,6 +170,22 @@ class AutoRestore:
             kind = Unavailable if error.retryable else FailedPrecondition
             raise kind(f"cannot restore the PVC: {error.what}", where=error.where, todo=error.todo) from error
         return Restore(former=str(former), backup=backup.id, taken_ms=backup.taken_ms, size=backup.size)
+
+    async def _cancel_restores(self, request: csi.CreateVolumeRequest) -> None:
+        """Cancel the tasks that earlier calls have started for a request. Raises Unavailable if it is too late."""
+        rpc = self._backend.backups.rpc
+        for task in (await rpc.ListTasks(mds_pb2.Empty())).tasks:
+            if task.kind != "restore" or not task.target.endswith(f"/{request.name}"):
+                continue
+            try:
+                await rpc.CancelTask(backups_pb2.TaskRef(id=task.id))
+            # FailedPrecondition would tell the provisioner that no volume exists.
+            except FailedPrecondition as error:
+                raise Unavailable(
+                    f"cannot restore the PVC from the backup that {RESTORE_FROM} names: its volume already has another",
+                    where=task.source,
+                    todo="Remove the annotation to keep that one, or create the PVC again with the annotation",
+                ) from error
 
     async def _is_class_encrypted(self, request: csi.CreateVolumeRequest) -> bool:
         if not self._is_shared:
@@ -209,6 +227,13 @@ def _wants_empty_volume(claim: PersistentVolumeClaim) -> bool:
     """Return whether a PVC has opted out, or is the ephemeral volume of a pod."""
     owner = claim.metadata.controller
     return claim.metadata.annotations.get(RESTORE_FROM) == NO_BACKUP or (owner is not None and owner.kind == "Pod")
+
+
+def _wants_other_backup(claim: PersistentVolumeClaim | None, begun: Restore) -> bool:
+    """Return whether a PVC that still waits for a restore names another backup."""
+    if claim is None or begun.is_delivered:
+        return False
+    return claim.metadata.annotations.get(RESTORE_FROM, begun.backup) != begun.backup
 
 
 def _is_reinstalled(claim: PersistentVolumeClaim, namespace: Namespace, earlier: Restore) -> bool:

@@ -14,6 +14,7 @@ import pytest
 
 from curve_csi.auto_restore.controller import AutoRestore
 from curve_csi.auto_restore.listing import REUSE_SECONDS
+from curve_csi.auto_restore.records import RECORD_ANNOTATION
 from curve_csi.block import controller as block
 from curve_csi.block.backend import BlockBackend
 from curve_csi.fs import controller as fs
@@ -433,6 +434,49 @@ def test_damaged_backup_keeps_the_claim_waiting_until_it_names_another(former: F
         assert not await new.list_volumes()
         claim["metadata"]["annotations"] = {RESTORE_FROM: older}
         assert await new.provision(claim) == former.contents[0]
+
+    run(former, scenario)
+
+
+@pytest.mark.parametrize("wants_backup", [False, True])
+def test_annotation_ends_a_restore_that_is_stuck(wants_backup: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    former = back_up_shared_volume()
+
+    async def scenario(new: NewCluster) -> None:
+        older, newest = former.backups
+        get = new.bucket.get
+
+        async def get_unless_of_newest(name: str, offset: int, length: int) -> bytes | memoryview:
+            if f"/pack-{uuid.UUID(newest).bytes[:8].hex()}" in name:
+                raise Unavailable("500 InternalError")
+            return await get(name, offset, length)
+
+        claim = new.add_claim()
+        with monkeypatch.context() as patch:
+            patch.setattr(new.bucket, "get", get_unless_of_newest)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(new.create_volume(claim), 60)
+            claim["metadata"]["annotations"] = {RESTORE_FROM: older if wants_backup else NO_BACKUP}
+            content = await asyncio.wait_for(new.provision(claim), 200)
+        assert content == (former.contents[0] if wants_backup else new.empty)
+
+    run(former, scenario)
+
+
+def test_annotation_that_comes_after_the_volume_is_not_ignored(former: Former) -> None:
+    async def scenario(new: NewCluster) -> None:
+        claim = new.add_claim()
+        await new.create_volume(claim)
+        # The controller has crashed before it could record the delivery.
+        annotations = new.api.collections["leases"][0]["metadata"]["annotations"]
+        record = json.loads(annotations[RECORD_ANNOTATION])
+        record["restores"][f"pvc-{claim['metadata']['uid']}"]["is_delivered"] = False
+        annotations[RECORD_ANNOTATION] = json.dumps(record)
+        claim["metadata"]["annotations"] = {RESTORE_FROM: former.backups[0]}
+        with pytest.raises(Unavailable, match=r"already has another.*Remove the annotation"):
+            await new.create_volume(claim)
+        claim["metadata"]["annotations"] = {}
+        assert await new.provision(claim) == former.contents[-1]
 
     run(former, scenario)
 

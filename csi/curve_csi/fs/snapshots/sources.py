@@ -74,7 +74,8 @@ class DirectorySources:
             AlreadyExists: The volume exists with another size or source.
             Aborted: The content is still being copied.
         """
-        key = str(volume)
+        # A PVC that restores itself can change its source, and must not get the outcome of the earlier job then.
+        key = f"{volume} from {sources.id_of(content)}"
         # Look for the volume first, because its source may have been deleted since the first call.
         if key not in self._jobs and await self._backend.find_directory(volume) is None:
             source = await self._resolve(content)
