@@ -14,13 +14,14 @@ from typing import NamedTuple
 from curve_csi.auto_restore.catalog import FOR_EMPTY_VOLUME
 from curve_csi.block.backend import BlockBackend
 from curve_csi.fs import volume_id as fs_id
-from curve_csi.fs.backend import FilesystemBackend
+from curve_csi.fs.backend import MDS_TIMEOUT, FilesystemBackend
 from curve_kube.client import KubeClient
 from curve_kube.objects.storage import PersistentVolume
 from curve_kube.restore_rules import BIND_ORPHAN, describe_orphan
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.fs.admin import quotas
+from curve_storage.proto import metadata_pb2
 from curve_storage.telemetry.claims import CLAIM_LABEL, PERSISTENT_VOLUME_LABEL
 
 _PAGE_SIZE = 500
@@ -34,31 +35,37 @@ class _Volume(NamedTuple):
 class AdoptedVolumes:
     """Finds the volumes of one CSI driver that have lost their PersistentVolumes.
 
-    The volumes are listed only at the first check, because all adopted ones already exist by then.
+    Only a restore of the metadata and the adoption of what it has found can add such volumes. They are therefore listed
+    again only when the state of that restore has changed.
     """
 
     def __init__(self, kube: KubeClient, cluster: Cluster, driver: str, *, is_shared: bool) -> None:
         self._kube = kube
         self._is_shared = is_shared
+        self._mds = cluster.mds
         self._blocks = BlockBackend(cluster.mds, driver)
         self._files = FilesystemBackend(cluster)
         self._lock = asyncio.Lock()
-        self._handles: dict[str, list[str]] | None = None
+        self._listed_in: metadata_pb2.State | None = None
+        self._handles: dict[str, list[str]] = {}
         """The CSI IDs of the volumes of each PVC."""
 
     async def check_none_left(self, claim: str, new_name: str) -> None:
-        """Raise FailedPrecondition if a volume that is labelled with a PVC has no PersistentVolume.
+        """Raise FailedPrecondition if a volume of a PVC has no PersistentVolume, or may still have to be adopted.
 
         Args:
             claim: The PVC, as NAMESPACE/NAME.
             new_name: The PersistentVolume that is being provisioned for the PVC. Its volume is ignored.
         """
+        state = await self._mds.metadata.GetState(metadata_pb2.Empty(), timeout=MDS_TIMEOUT)
+        self._check_all_adopted(state)
         async with self._lock:
-            if self._handles is None:
+            if state != self._listed_in:
                 handles = defaultdict(list)
                 async for handle, labels in self._list():
                     handles[labels.get(CLAIM_LABEL, "")].append(handle)
                 self._handles = handles
+                self._listed_in = state
         for handle in self._handles.get(claim, ()):
             # It may have been deleted, or been given to another PVC, since it was listed.
             volume = await self._read(handle)
@@ -74,6 +81,17 @@ class AdoptedVolumes:
                     f"cannot restore the PVC: {describe_orphan(name, handle, volume.size)}",
                     todo=f"{BIND_ORPHAN}. For a backup, run `kubectl curve restore --replace --from backup` with the "
                     f"name of the PVC. {FOR_EMPTY_VOLUME}",
+                )
+
+    def _check_all_adopted(self, state: metadata_pb2.State) -> None:
+        """Raise FailedPrecondition while a restore of the metadata has found data that the listing cannot show."""
+        kind = "filesystem_found" if self._is_shared else "volume_found"
+        for finding in state.findings:
+            if finding.kind == kind:
+                raise FailedPrecondition(
+                    "cannot restore the PVC: its newest data may be in what a restore of the metadata has found",
+                    where=f"{kind} {finding.id}",
+                    todo=f"Adopt or remove that, as `kubectl curve metadata status` describes. {FOR_EMPTY_VOLUME}",
                 )
 
     async def _list(self) -> AsyncIterator[tuple[str, Mapping[str, str]]]:

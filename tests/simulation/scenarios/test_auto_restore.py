@@ -34,8 +34,9 @@ from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, FailedPrecondition, Unavailable
+from curve_storage.fs.admin import lifecycle
 from curve_storage.model.backup_series import series_of
-from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.proto import backups_pb2, mds_pb2, metadata_pb2
 from curve_storage.snapshotclone.maintenance.missing_backups import check_backups
 from curve_storage.snapshotclone.tasks.namespace_limit import EXCESS_SECONDS
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NO_BACKUP, RESTORE_FROM
@@ -311,6 +312,35 @@ def test_claim_waits_while_an_adopted_cluster_has_its_volume(former: Former, nam
         assert await new.provision(new.add_claim("other", annotations={RESTORE_FROM: NO_BACKUP})) == new.empty
 
     run(former, scenario)
+
+
+def test_claim_waits_for_its_directory_in_a_file_system_that_is_adopted_later() -> None:
+    async def scenario(new: NewCluster) -> None:
+        admin = new.admin
+        cluster = await FilesystemBackend(admin.connection).cluster_id()
+        new.backup_spec["restoreFrom"] = {"clusterId": cluster}
+        backup = admin.back_up_metadata()
+        stores = {"/later": Store(admin.world)}
+        admin.world.open_store = lambda location: stores.get(location, admin.world.store)
+        found = await lifecycle.create(admin.connection, "later", store="/later", options={})
+        # The controller lists the volumes before the directory is among them.
+        new.api.collections["curveclusters"][0]["spec"]["earlierData"] = {"adopt": cluster}
+        new.class_parameters = {"filesystem": "later"}
+        handle = (await new.create_volume(new.add_claim())).volume_id
+        assert "filesystem_found" in await admin.restore_metadata(backup)
+
+        claim = new.add_claim()
+        for filesystem in (FILESYSTEM, "later"):
+            new.class_parameters = {"filesystem": filesystem}
+            with pytest.raises(FailedPrecondition, match=f"filesystem_found {found.id}.*{RESTORE_FROM}=none"):
+                await new.create_volume(claim)
+        request = metadata_pb2.AdoptRequest(id=found.id, name=found.name, store=found.store, prefix=found.prefix)
+        await lifecycle.adopt(admin.connection, request)
+        with pytest.raises(FailedPrecondition, match=f"no PersistentVolume .volumeHandle: {handle},"):
+            await new.create_volume(claim)
+        await new.create_volume(new.add_claim("other"))
+
+    run(back_up_shared_volume(), scenario)
 
 
 def test_restore_continues_after_a_crash_at_any_moment_although_the_setting_is_removed(former: Former) -> None:
