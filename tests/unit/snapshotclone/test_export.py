@@ -26,6 +26,7 @@ from curve_storage.snapshotclone.steps.uploader import PieceReader, Uploader
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.directory_packer import Packer
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
+from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.snapshotclone.store.source_pages import SourcePiece
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import GiB, KiB, MiB, TiB
@@ -427,6 +428,21 @@ def test_name_means_the_newest_backup_unless_that_is_in_doubt() -> None:
         selection.choose(listing([old, header(3, 40)]), "shop/data")
     with pytest.raises(FailedPrecondition, match="unreadable"):
         selection.choose(listing([old], new), "shop/data")
+
+
+async def test_name_does_not_mean_an_older_backup_while_one_has_vanished(laptop: Laptop) -> None:
+    volume = filled(1)
+    older = await laptop.service.back_up(volume)
+    newest = await laptop.service.back_up(volume)
+    repository = Repository(laptop.store, 60, Sealer(KEYRING))
+    await repository.report_vanished(await repository.read_header(newest.id))
+    index = laptop.store.objects.pop(f"index/{newest.id}")
+    name = (await repository.read_header(older.id)).volume_path
+    with pytest.raises(FailedPrecondition, match="cannot choose the newest backup"):
+        await laptop.export(name)
+    assert "has vanished" in laptop.warnings[-1] and newest.id in laptop.warnings[-1]
+    laptop.store.objects[f"index/{newest.id}"] = index
+    assert await laptop.export(name)
 
 
 async def test_unreadable_backups_are_reported_and_hide_no_others(laptop: Laptop) -> None:

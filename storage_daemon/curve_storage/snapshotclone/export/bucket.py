@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.crypto.encryption import Sealer, WrongKey
-from curve_storage.errors import CurveError, NotFound, PermissionDenied, Unavailable
+from curve_storage.errors import Corruption, CurveError, NotFound, PermissionDenied, Unavailable
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone.export.selection import Listing, choose
 from curve_storage.snapshotclone.store import format
@@ -114,6 +114,7 @@ class Bucket:
                 report(len(listing.headers) + len(listing.unreadable), len(backup_ids))
 
         await gather_or_cancel(read_headers() for _ in range(_MAX_REQUESTS))
+        listing.unreadable |= await self._find_vanished(set(backup_ids))
         if not listing.headers:
             raise next(iter(listing.unreadable.values()), None) or NotFound(
                 "there are no backups here",
@@ -123,6 +124,21 @@ class Bucket:
         for line in listing.describe_unreadable():
             self._warn(line)
         return listing
+
+    async def _find_vanished(self, listed: set[str]) -> dict[str, CurveError]:
+        """Return an error for each backup that was reported as vanished, and is neither back nor deleted."""
+        repository = self._repository
+        reported = sorted(await self.with_retries(repository.list_vanished) - listed)
+        deleted = await gather_or_cancel(self.with_retries(repository.has_deletion_notice, each) for each in reported)
+        return {
+            backup_id: Corruption(
+                "the backup has vanished from the bucket",
+                where=f"{repository.where}/index/{backup_id}",
+                todo="Put that object back, or use another backup",
+            )
+            for backup_id, is_deleted in zip(reported, deleted, strict=True)
+            if not is_deleted
+        }
 
     async def open_backup(self, reference: str, report: Callable[[int, int], None]) -> BackupReader:
         """Open the backup with this ID, or the one that `selection.choose` finds for a name."""
