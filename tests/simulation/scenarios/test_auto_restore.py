@@ -35,6 +35,8 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, FailedPrecondition, Unavailable
 from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.snapshots import capture
 from curve_storage.model.backup_series import series_of
 from curve_storage.proto import backups_pb2, mds_pb2, metadata_pb2
 from curve_storage.snapshotclone.maintenance.missing_backups import check_backups
@@ -605,6 +607,48 @@ def test_claims_that_need_no_backup_leave_it_for_the_one_that_does(former_block:
         assert await new.provision(new.add_claim()) == "bbbb"
 
     run(former_block, scenario)
+
+
+def test_claim_gets_the_backup_of_a_file_system_snapshot_whose_directory_is_gone() -> None:
+    former = Former(is_shared=True)
+
+    async def back_up(admin: FilesAdministrator) -> None:
+        volume = VolumeId("", FILESYSTEM, files.CLAIM)
+        await FilesystemBackend(admin.connection).set_labels(volume, {CLAIM_LABEL: LABELS[CLAIM_LABEL]})
+        await admin.back_up("monday", labels=LABELS)
+        await admin.write_files(a=40_000)
+        async with open_session(admin.connection, FILESYSTEM) as session:
+            await capture.create(session, "tuesday", None)
+        await admin.remove(files.CLAIM)
+        await former.record(admin.service, await admin.start_backup("tuesday", snapshot="tuesday"), admin.files)
+
+    async def scenario(new: NewCluster) -> None:
+        assert await new.provision(new.add_claim()) == former.contents[-1]
+
+    files.run_scenario(back_up, seed=FORMER_SEED)
+    run(former, scenario)
+
+
+def test_claim_gets_the_backup_of_a_snapshot_whose_volume_is_gone() -> None:
+    former = Former(is_shared=False)
+
+    async def back_up(admin: Administrator) -> None:
+        service = await BackupService.start(admin)
+        await admin.create("/v", "abcd")
+        snapshot = await admin.snapshot("/v@tuesday")
+        volume = mds_pb2.VolumeRef(id=snapshot.volume_id)
+        labels = {CLAIM_LABEL: LABELS[CLAIM_LABEL]}
+        await admin.call(admin.mds.namespace.UpdateVolume, mds_pb2.UpdateVolumeRequest(volume=volume, labels=labels))
+        await admin.delete("/v", keep_snapshots=True)
+        await asyncio.sleep(60)
+        request = backups_pb2.CreateBackupRequest(volume=volume, sn=snapshot.sn, name="tuesday")
+        await former.record(service, (await service.manager.create_backup(request)).id, "abcd")
+
+    async def scenario(new: NewCluster) -> None:
+        assert await new.provision(new.add_claim()) == "abcd"
+
+    administrator.run_scenario(back_up, seed=FORMER_SEED)
+    run(former, scenario)
 
 
 def test_manual_backup_is_listed_with_the_namespace_of_its_claim() -> None:

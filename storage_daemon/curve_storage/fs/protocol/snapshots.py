@@ -98,6 +98,7 @@ class SnapshotTree(msgspec.Struct, array_like=True):
         inodes: The number of `TreeInode` items.
         object_bytes: The size of the objects that the tree refers to.
         partition, first_page, pages: Where the items are stored.
+        claim: The PVC that the quota directory belonged to, as NAMESPACE/NAME, or empty.
     """
 
     name: bytes
@@ -107,6 +108,7 @@ class SnapshotTree(msgspec.Struct, array_like=True):
     partition: int = 0
     first_page: int = 0
     pages: int = 0
+    claim: str = ""
 
 
 class Snapshot(msgspec.Struct, array_like=True):

@@ -49,6 +49,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
 from curve_storage.fs.snapshots import admission, catalog, cleanup
 from curve_storage.fs.snapshots.tree_reader import TreeReader
+from curve_storage.telemetry.claims import CLAIM_LABEL
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,254}")
 _MAX_ATTEMPTS: Final = 8
@@ -176,7 +177,8 @@ class _Attempt:
         page = 0
         for source in await self._list_sources(view):
             limits = QuotaUsage(max_bytes=source.usage.max_bytes, max_files=source.usage.max_files)
-            tree = SnapshotTree(source.name, limits, partition=view.partition, first_page=page)
+            claim = source.labels.get(CLAIM_LABEL, "")
+            tree = SnapshotTree(source.name, limits, partition=view.partition, first_page=page, claim=claim)
             reader = TreeReader(view, source.ino or ROOT_INO, tree)
             async for items in reader.pages():
                 await self._execute(view, AddSnapshotPage(self._snapshot.id, page, source.ino, items))

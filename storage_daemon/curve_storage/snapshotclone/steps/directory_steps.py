@@ -58,6 +58,7 @@ from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.store.page_grouper import Origin
 from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.untrusted import shell_word
 
 _PARALLEL_OBJECTS = 16
@@ -109,7 +110,9 @@ async def describe_source(context: TermContext, path: str, snapshot_name: str) -
             # As for a block volume, the labels tell which PVC a manual backup is of.
             header = replace(header, volume_labels=dict((await quotas.get(metadata, filesystem, directory)).labels))
         elif snapshot := await catalog.find(metadata, snapshot_name):
-            header = _with_snapshot(header, snapshot)
+            # The directory may be gone, or belong to another PVC by now.
+            claim = _find_tree(snapshot, path).claim
+            header = replace(_with_snapshot(header, snapshot), volume_labels={CLAIM_LABEL: claim} if claim else {})
         else:
             raise catalog.not_found_error(filesystem, snapshot_name)
     return replace(header, source_encrypted=grant.filesystem.encrypted), grant.filesystem.created_ms
