@@ -49,9 +49,23 @@ class TrashEntry:
         return block is not None and int(block["number"], 16) == self.id
 
 
+def parse_handle(handle: str) -> TrashEntry | None:
+    """Return the block volume or the quota directory that a CSI ID names, or None for any other ID."""
+    if shared := _SHARED_HANDLE.fullmatch(handle):
+        return TrashEntry(0, shared["filesystem"], shared["path"])
+    block = _BLOCK_HANDLE.fullmatch(handle)
+    return TrashEntry(int(block["number"], 16)) if block else None
+
+
+def parse_block_snapshot(handle: str) -> tuple[int, int] | None:
+    """Return the volume's ID and the snapshot's number in the CSI ID of a block snapshot, or None for any other ID."""
+    found = re.fullmatch(rf"{_BLOCK_HANDLE.pattern}\.(?P<sn>[0-9a-f]{{1,8}})", handle, re.ASCII)
+    return (int(found["number"], 16), int(found["sn"], 16)) if found else None
+
+
 def filesystem_of(handle: str) -> str:
-    """Return the name of the file system in the CSI ID of a shared volume, or "" for any other ID."""
-    shared = _SHARED_HANDLE.fullmatch(handle)
+    """Return the name of the file system in the CSI ID of a shared volume or its snapshot, or "" for any other ID."""
+    shared = re.match(rf"1\.[\w-]+/(?P<filesystem>{FILESYSTEM.pattern})[/@]", handle, re.ASCII)
     return shared["filesystem"] if shared else ""
 
 

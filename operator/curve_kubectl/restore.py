@@ -43,6 +43,7 @@ from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.state import claim_ref_of, is_reserved_for, key_of
 from curve_kubectl.options import OutputOption
+from curve_kubectl.restore_inventory import MISSING
 from curve_kubectl.restore_search import Findings
 from curve_kubectl.restore_sources import Kind, Source, format_time
 from curve_kubectl.restore_steps import data_source_of
@@ -63,6 +64,7 @@ _SOURCE_COLUMNS = (
     Column("AGE", lambda row: format_age(row["age_seconds"]), right=True),
     Column("SIZE", lambda row: format_size(row["size"]), right=True),
 )
+_LIST_COLUMNS = (*_SOURCE_COLUMNS, Column("DEFECT", lambda row: row["defect"]))
 _COLUMNS = (*_SOURCE_COLUMNS, Column("RESULT", lambda row: row["result"]))
 
 
@@ -383,6 +385,20 @@ def _check_existing(restore: Restore, request: Request) -> None:
         restore.is_replacing = True
 
 
+def check_defects(restores: Sequence[Restore], request: Request) -> None:
+    """Fail each restore whose source is missing, or has a defect that the user has not accepted by naming it."""
+    for each in restores:
+        source = each.source
+        defect = next((defect for defect in source.defects if defect.needs_consent), None)
+        # A PVC that is bound to a missing volume only looks restored. A finished copy no longer needs its source.
+        needs_source = each.result in ("planned", "pending") or (each.result == "restored" and not source.is_copied)
+        remedy = "To use older data, choose a source from --list with --from, or use --from backup"
+        if MISSING in source.defects and needs_source:
+            each.fail(f"{source.reference} {MISSING.text}. {remedy}")
+        elif defect and each.result == "planned" and source.reference not in request.sources:
+            each.fail(f"{source.reference} {defect.text}. {remedy}. To use it anyway, add --from {source.reference}")
+
+
 def check_obstacles(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
     """Fail each restore whose PVC is being migrated, would get another volume, or would replace one that a pod uses."""
     planned = [each for each in restores if each.result == "planned"]
@@ -630,6 +646,7 @@ def run(
     found = restore_search.search(kubectl, curve, drivers, request.namespace, request.searched_kinds)
     restores = select(found, request, partial(restore_search.find_namespace_uid, kubectl))
     check_claims_and_classes(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
+    check_defects(restores, request)
     check_obstacles(kubectl, restores)
     check_encryption(kubectl, curve, restores)
     mark_local(curve, restores)
@@ -678,6 +695,7 @@ def _describe(source: Source, namespace: str) -> dict[str, Any]:
         "age_seconds": int(_age_of(source)),
         "size": source.size,
         "replaced": source.is_replaced,
+        "defect": "; ".join(each.text for each in source.defects),
     }
 
 
@@ -745,7 +763,7 @@ def restore_claims(
         found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)
         _warn(found.warnings)
         rows = [_describe(each, each.namespace) for each in found.sources if request.admits(each)]
-        show_rows(rows, _SOURCE_COLUMNS, output, empty="There is nothing from which to restore a PVC.")
+        show_rows(rows, _LIST_COLUMNS, output, empty="There is nothing from which to restore a PVC.")
         return
     restores = run(kubectl, curve, drivers, request, timeout, dry_run=dry_run)
     rows = [_describe(each.source, each.namespace) | {"result": each.result} for each in restores]

@@ -14,11 +14,10 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
-from curve_kubectl import recorded_volume
-from curve_kubectl.client import Curve, Kubectl
+from curve_kubectl.client import Kubectl
+from curve_kubectl.restore_inventory import Inventory
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.telemetry import claims
-from curve_storage.untrusted import operand
 
 
 @dataclass(frozen=True)
@@ -40,7 +39,7 @@ class LiveVolume:
 
 def find(
     kubectl: Kubectl,
-    curve: Curve,
+    inventory: Inventory,
     drivers: Mapping[str, bool],
     cluster: str,
     *,
@@ -61,7 +60,7 @@ def find(
     """
     candidates = [
         (claim, each)
-        for each in _list_live(curve, drivers, cluster)
+        for each in _list_live(inventory, drivers, cluster)
         if each.handle not in known
         and (claim := each.claim or owners.get(each.name) or owners.get(each.handle))
         and namespace in ("", claim.partition("/")[0])
@@ -78,10 +77,10 @@ def find(
     return [(claim, each) for claim, each in candidates if each.handle not in handles and each.name not in provisioning]
 
 
-def _list_live(curve: Curve, drivers: Mapping[str, bool], cluster: str) -> Iterator[LiveVolume]:
+def _list_live(inventory: Inventory, drivers: Mapping[str, bool], cluster: str) -> Iterator[LiveVolume]:
     has_block_driver = False in drivers.values()
     has_shared_driver = True in drivers.values()
-    for row in curve("volume", "list", "--recursive") if has_block_driver else ():
+    for row in inventory.volumes.values() if has_block_driver else ():
         # The volume of a standby site gets its PersistentVolume from a promotion.
         if row["directory"] or row["status"] == "deleting" or (row["holder"] or {}).get("kind") == "replication":
             continue
@@ -91,9 +90,7 @@ def _list_live(curve: Curve, drivers: Mapping[str, bool], cluster: str) -> Itera
         # being copied gets its labels while it still has a temporary path.
         name = (claim and row["labels"].get(claims.PERSISTENT_VOLUME_LABEL)) or row["path"].rpartition("/")[2]
         yield LiveVolume(name, handle, row["size"], shared=False, claim=claim)
-    for filesystem in curve("fs", "list") if has_shared_driver else ():
-        name = filesystem["name"]
-        if filesystem["status"] == "ready" and recorded_volume.FILESYSTEM.fullmatch(name):
-            for row in curve("fs", "usage", operand(name))["directories"]:
-                handle = f"1.{cluster}/{name}/{row['name']}"
-                yield LiveVolume(row["name"], handle, row["max_bytes"], shared=True, claim=row["claim"])
+    for name in inventory.filesystems if has_shared_driver else ():
+        for row in inventory.list_directories(name).values():
+            handle = f"1.{cluster}/{name}/{row['name']}"
+            yield LiveVolume(row["name"], handle, row["max_bytes"], shared=True, claim=row["claim"])

@@ -11,7 +11,7 @@ it is the file system driver.
 """
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -24,13 +24,12 @@ from curve_kube.restore_rules import describe_orphan
 from curve_kubectl import recorded_volume, restore_orphans, restore_sources
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.migrate.state import claim_ref_of, is_being_reclaimed
-from curve_kubectl.recorded_volume import TrashEntry
+from curve_kubectl.restore_inventory import MISSING, Inventory
 from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind, Source
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.terminal import say
 from curve_storage.errors import CurveError
 from curve_storage.telemetry.claims import NAMESPACE_LABEL
-from curve_storage.untrusted import operand
 
 RELEASE_SECONDS = 60.0
 """How long to wait for the volume of a PVC that has just been deleted to reach the trash."""
@@ -71,6 +70,7 @@ def search(
 ) -> Findings:
     """Return at least the sources of these kinds for the PVCs of a namespace, or of all for "". Raises CurveError."""
     found = Findings()
+    inventory = Inventory(curve)
     status = curve("status")
     cluster = status["cluster_id"]
     # The PersistentVolumes are read before the trash, so that one that moves there in between is not missed.
@@ -78,21 +78,14 @@ def search(
     volumes, claim_uids = _list_volumes(kubectl, drivers, cluster, namespace, seconds)
     if Kind.TRASH in kinds:
         with _explaining_failure(Kind.TRASH):
-            _add_trash(found, curve, drivers, namespace)
+            _add_trash(found, inventory, drivers, namespace)
     by_handle = {each.handle: each for each in found.sources}
-    volume_exists = _build_existence_check(curve)
     for volume in volumes:
         # An interrupted restore may have created the PersistentVolume of a volume that is still in the trash.
         if volume.handle not in by_handle:
             with _skipping_invalid(found, f"pv/{volume.name}"):
                 source = by_handle[volume.handle] = restore_sources.from_volume(volume, drivers[volume.driver])
-                # A PersistentVolume has the kind TRASH if an earlier restore created it for a volume in the trash. That
-                # volume is not in the trash now, so it has been purged unless it exists outside. The trash was listed
-                # first, so a volume that is just leaving it is found in one place or the other.
-                if source.kind is Kind.TRASH and Kind.TRASH in kinds and not volume_exists(source.handle):
-                    found.purged.append(source)
-                else:
-                    _add_volume(found, source, volume, claim_uids)
+                _add_volume(found, source, volume, claim_uids)
     # The store is "" if the cluster has no backup target, and None if that is unknown.
     if Kind.BACKUP in kinds and status["backups"]["store"] != "":
         only = [f"--label={NAMESPACE_LABEL}={namespace}"] if namespace else []
@@ -107,11 +100,12 @@ def search(
     if Kind.RETAINED in kinds:
         with _explaining_failure(Kind.RETAINED):
             orphans = restore_orphans.find(
-                kubectl, curve, drivers, cluster, namespace=namespace, known=by_handle, owners=owners
+                kubectl, inventory, drivers, cluster, namespace=namespace, known=by_handle, owners=owners
             )
         for claim, orphan in orphans:
             if namespace or not claim.startswith(f"{kubectl.namespace}/"):
                 _add_orphan(found, claim, orphan)
+    _mark_defects(found, inventory, kinds)
     # Curve's own namespace has only the temporary PVCs of migrations.
     wanted = [each for each in found.sources if namespace or each.is_copied or each.namespace != kubectl.namespace]
     found.sources, warnings = restore_sources.sort(wanted, datetime.now(UTC))
@@ -119,19 +113,29 @@ def search(
     return found
 
 
-def _build_existence_check(curve: Curve) -> Callable[[str], bool]:
-    """Return a function that tells whether the volume with a CSI ID exists outside the trash."""
+def _mark_defects(found: Findings, inventory: Inventory, kinds: Collection[Kind]) -> None:
+    """Note the defects of the volumes and snapshots of these kinds, and set apart the purged volumes."""
 
-    @cache
-    def list_volumes(filesystem: str) -> list[TrashEntry]:
-        if not filesystem:
-            return [TrashEntry(int(row["id"])) for row in curve("volume", "list", "--recursive")]
-        if all(row["name"] != filesystem for row in curve("fs", "list")):
-            return []
-        directories = curve("fs", "usage", operand(filesystem))["directories"]
-        return [TrashEntry(0, filesystem, f"/{row['name']}") for row in directories]
+    def mark(source: Source) -> Source:
+        if source.kind is Kind.BACKUP or source.kind not in kinds:
+            return source
+        with _explaining_failure(source.kind):
+            if source.kind is Kind.SNAPSHOT:
+                defects = inventory.find_snapshot_defects(source.handle)
+            else:
+                defects = inventory.find_volume_defects(source.handle, is_deleted=source.entry is not None)
+            return replace(source, defects=(*source.defects, *defects))
 
-    return lambda handle: any(each.has_handle(handle) for each in list_volumes(recorded_volume.filesystem_of(handle)))
+    sources = list(map(mark, found.sources))
+    origins = list(map(mark, found.origins))
+
+    # The trash was read first, so a volume that is leaving it is found in one place or the other.
+    def is_purged(source: Source) -> bool:
+        return source.kind is Kind.TRASH and MISSING in source.defects
+
+    found.sources = [each for each in sources if not is_purged(each)]
+    found.origins = [each for each in origins if not is_purged(each)]
+    found.purged = list(filter(is_purged, (*sources, *origins)))
 
 
 @contextmanager
@@ -214,16 +218,13 @@ def _add_orphan(found: Findings, claim: str, volume: restore_orphans.LiveVolume)
         found.warnings.append(f"{claim}: {describe_orphan(volume.name, volume.handle, volume.size)}")
 
 
-def _add_trash(found: Findings, curve: Curve, drivers: Mapping[str, bool], namespace: str) -> None:
+def _add_trash(found: Findings, inventory: Inventory, drivers: Mapping[str, bool], namespace: str) -> None:
     has_block_driver = False in drivers.values()
     has_shared_driver = True in drivers.values()
     if has_block_driver:
-        found.add(*restore_sources.parse_trash(curve("volume", "list", "--deleted"), "", drivers, namespace))
-    for filesystem in curve("fs", "list") if has_shared_driver else ():
-        name = filesystem["name"]
-        if filesystem["status"] == "ready" and recorded_volume.FILESYSTEM.fullmatch(name):
-            rows = curve("fs", "trash", "list", operand(name), "--quota-directories")
-            found.add(*restore_sources.parse_trash(rows, name, drivers, namespace))
+        found.add(*restore_sources.parse_trash(inventory.deleted_volumes, "", drivers, namespace))
+    for name in inventory.filesystems if has_shared_driver else ():
+        found.add(*restore_sources.parse_trash(inventory.list_deleted_directories(name), name, drivers, namespace))
 
 
 def _add_snapshots(

@@ -37,6 +37,7 @@ from curve_kube.quantities import parse_quantity
 from curve_kube.restore_rules import Condition, NamespaceHistory, Recency, claim_of_backup
 from curve_kubectl import recorded_volume
 from curve_kubectl.recorded_volume import RecordedSpec, TrashEntry
+from curve_kubectl.restore_inventory import LOST_BLOCKS, Defect
 from curve_kubectl.restore_orphans import LiveVolume
 from curve_operator import names
 from curve_storage.errors import CurveError, InvalidArgument
@@ -75,7 +76,7 @@ class Source:
         namespace_uid: The UID of the PVC's namespace, or "" if that is unknown.
         handle: The CSI ID of the snapshot or backup, or else of the volume.
         is_encrypted: Whether a backup is of an encrypted volume.
-        has_lost_blocks: Whether a backup lacks blocks that could not be read from the volume.
+        defects: What is known to be wrong with its data.
         binding: The spec of the PersistentVolume, unless the source is copied.
         recorded: The spec with which to create that PersistentVolume, if the volume is in the trash.
         entry: Where it is in the trash.
@@ -93,7 +94,7 @@ class Source:
     namespace_uid: str
     handle: str
     is_encrypted: bool = False
-    has_lost_blocks: bool = False
+    defects: tuple[Defect, ...] = ()
     binding: VolumeSpec | None = None
     recorded: RecordedSpec | None = None
     entry: TrashEntry | None = None
@@ -211,7 +212,7 @@ def _parse_backup(raw: Mapping[str, Any], claim: str) -> Source:
         namespace_uid=raw["labels"].get(claims.NAMESPACE_UID_LABEL, ""),
         handle=f"backup-id.{row.id}",
         is_encrypted=row.source_encrypted,
-        has_lost_blocks=bool(row.lost_ranges),
+        defects=(LOST_BLOCKS,) if row.lost_ranges else (),
     )
 
 
@@ -477,10 +478,8 @@ def find_latest_namespace(sources: Sequence[Source], now: datetime) -> str:
 
 
 def _describe_defects(source: Source) -> list[str]:
-    """Return a warning for each way in which a backup may not give the PVC back as it was."""
-    defects = []
-    if source.has_lost_blocks:
-        defects.append("lacks blocks that could not be read from the volume. Choose another from --list with --from")
+    """Return a warning for each way in which a source may not give the PVC back as it was."""
+    defects = [f"{each.text}. Choose another from --list with --from" for each in source.defects]
     if source.kind is Kind.BACKUP and not source.storage_class:
         modes = f"{source.claim.spec.access_modes[0]} and the volumeMode {source.claim.spec.volume_mode}"
         defects.append(f"has no record of the PVC, which gets {modes} unless it replaces another")

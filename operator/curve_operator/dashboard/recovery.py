@@ -51,6 +51,7 @@ class _Row(msgspec.Struct, frozen=True):
     taken: datetime
     size: int
     replaced: bool
+    defect: str = ""
     result: str = ""
 
 
@@ -120,7 +121,9 @@ class CommandRecovery:
         try:
             output = await self._command("", ["--all-namespaces", "--list"], "")
             sources = [
-                RestoreSource(f"{row.namespace}/{row.name}", row.source, row.taken.timestamp(), row.size, row.replaced)
+                RestoreSource(
+                    f"{row.namespace}/{row.name}", row.source, row.taken.timestamp(), row.size, row.replaced, row.defect
+                )
                 for row in _read_rows(output)
             ]
             self._listing = SourceListing(time.time(), sources, output.messages)

@@ -119,6 +119,7 @@ def _create_deleted_claim_form(target: str, view: View) -> Form:
     choices = {
         each.reference: f"{format_duration(view.state.time - each.time)} ago: {each.reference}"
         + (" (set aside by a replacement)" if each.is_replaced else "")
+        + (f" ({each.defect})" if each.defect else "")
         for each in sources
     }
     effect = (

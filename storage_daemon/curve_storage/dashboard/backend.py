@@ -108,6 +108,7 @@ class RestoreSource:
     Attributes:
         reference: KIND/NAME, where the kind is "trash", "retained", "snapshot" or "backup".
         is_replaced: Whether it is a volume that was replaced on purpose, and so is not suggested.
+        defect: What is known to be wrong with its data, such as "may have lost writes in a rescue", or "".
     """
 
     claim: str
@@ -115,6 +116,7 @@ class RestoreSource:
     time: float
     size: int
     is_replaced: bool = False
+    defect: str = ""
 
 
 @dataclass(frozen=True)

@@ -79,7 +79,8 @@ def install_curve(directory: Path) -> None:
     }
     for command, reply in replies.items():
         (directory / f"{command}.json").write_text(json.dumps(reply))
-    (directory / "curve").write_text(f'#!/bin/sh\necho "$@" >> {directory}/log\ncat {directory}/$1.json\n')
+    answer = f'case "$*" in *--recursive*) echo [] ;; *) cat {directory}/$1.json ;; esac'
+    (directory / "curve").write_text(f'#!/bin/sh\necho "$@" >> {directory}/log\n{answer}\n')
     (directory / "curve").chmod(0o755)
 
 

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
+from curve_storage.cli.output import message_to_dict
 from curve_storage.client import metadata_backup
 from curve_storage.errors import Corruption, CurveError, DataLost, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import lifecycle
@@ -36,6 +37,7 @@ from tests.simulation.fs import object_servers
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from tests.simulation.runtime.patches import simulated
+from tests.unit.operator.test_restore_claims import plan, trash_labels, with_live
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -119,6 +121,22 @@ async def create_family(admin: LossAdministrator) -> None:
 
 
 FAMILY = {"/v": "efgh", "/v@old": "abcd", "/v@new": "efgh", "/copy": "efgh"}
+
+
+def test_restore_refuses_a_volume_in_the_trash_that_has_lost_data(capsys: pytest.CaptureFixture[str]) -> None:
+    rows: list[dict[str, Any]] = []
+
+    async def scenario(admin: LossAdministrator) -> None:
+        await admin.create("/v", "abcd")
+        volume = pb.VolumeRef(id=admin.world.term().namespace.find("/v", 0).id)
+        await admin.lose("/v")
+        namespace = admin.mds.namespace
+        await admin.call(namespace.UpdateVolume, pb.UpdateVolumeRequest(volume=volume, labels=trash_labels(volume.id)))
+        await admin.call(namespace.DeleteVolume, pb.DeleteVolumeRequest(volume=volume, keep_snapshots=True))
+        rows.extend(map(message_to_dict, (await admin.call(namespace.ListTrash, pb.ListTrashRequest())).entries))
+
+    run(scenario)
+    assert plan(curve=with_live(volume=rows)).result == "failed" and "lost disks" in capsys.readouterr().err
 
 
 def test_lost_data_is_reported_and_fails_until_the_loss_is_accepted() -> None:

@@ -16,7 +16,9 @@ FAILURE = Output(True, b"", ["error: the bucket is down"])
 
 def table(result: str = "", *messages: str) -> Output:
     row = {"namespace": "shop", "name": "data", "source": "trash/pv", "taken": "1970-01-01T00:01:00Z", "size": 1}
-    return Output(False, json.dumps([row | {"replaced": False, "result": result}]).encode(), messages)
+    return Output(
+        False, json.dumps([row | {"replaced": False, "defect": "is gone", "result": result}]).encode(), messages
+    )
 
 
 def restoring(name: str) -> Action:
@@ -49,6 +51,7 @@ async def test_viewers_share_one_search_and_a_failed_one_is_not_an_empty_list() 
     await commands.answer(table())
     (source,) = recovery.get_listing().sources
     assert (source.claim, source.reference, source.time, len(commands.started)) == ("shop/data", "trash/pv", 60, 1)
+    assert source.defect == "is gone"
 
     # The end of a restore makes the next search due.
     recovery.start(USER, restoring("data"))

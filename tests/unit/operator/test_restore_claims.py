@@ -23,11 +23,13 @@ from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import Corruption, InvalidArgument, NotFound, Unavailable
 from curve_storage.model.holder import ReplicationHolder
+from curve_storage.model.lost_ranges import LOST_LABEL
 from curve_storage.model.standby_content import Empty
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.proto import snapshots_pb2
 from curve_storage.rpc import holder_messages
-from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL, labels_for
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL, SPEC_LABEL, labels_for
 from curve_storage.units import GiB, MiB
 
 
@@ -61,6 +63,28 @@ def live_volume(number: int, claim: str = "", path: str = "/csi/pvc-live", **fie
     return message_to_dict(mds.Volume(id=number, path=path, size=GiB, labels=labels, **fields))
 
 
+def trash_labels(number: int) -> dict[str, str]:
+    """Return the labels that the block volume with this ID has in the trash, as pv/db of the PVC a/db."""
+    spec = {
+        "csi": {"driver": "block", "volumeHandle": f"1.c.default.{number:x}"},
+        "claimRef": {"namespace": "a", "name": "db"},
+        "accessModes": ["ReadWriteOnce"],
+        "volumeMode": "Block",
+        "storageClassName": "fast",
+    }
+    return labels_for("a", "db", "db") | {SPEC_LABEL: json.dumps(spec), NAMESPACE_UID_LABEL: "uid"}
+
+
+def deleted_volume(**fields: Any) -> dict[str, Any]:
+    """Return the row of `curve volume list --deleted` for the PVC a/db, which was deleted in second 9."""
+    return live_volume(9, labels=trash_labels(9), deleted_ms=9000, **fields)
+
+
+def snapshot_row(**fields: Any) -> dict[str, Any]:
+    """Return the row of `curve snapshot list` for the result of `snapshot`."""
+    return message_to_dict(snapshots_pb2.Snapshot(volume_id=9, sn=1, **fields))
+
+
 def usage(directory: str, claim: str = "") -> dict[str, Any]:
     """Return the output of `curve fs usage` for a file system with one quota directory."""
     return {"directories": [{"name": directory, "claim": claim, "max_bytes": GiB}]}
@@ -69,7 +93,7 @@ def usage(directory: str, claim: str = "") -> dict[str, Any]:
 def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others: Any) -> Any:
     """Return a `curve` function for a cluster with these backups and an empty trash."""
     replies = {"status": {"cluster_id": "c", "backups": {"store": store}}, "backup": rows, "volume": [], "fs": []}
-    replies |= {"--recursive": [live_volume(1)]} | others
+    replies |= {"--recursive": [live_volume(1)], "snapshot": [snapshot_row()]} | others
     return lambda *words: (
         []
         if "trash" in words
@@ -307,13 +331,13 @@ def bound_claim(volume_name: str) -> PersistentVolumeClaim:
     return from_manifest(PersistentVolumeClaim, manifest)
 
 
-def snapshot(second: int, *, owner: str = "own") -> list[Any]:
+def snapshot(second: int, *, owner: str = "own", handle: str = "1.c.default.9.1") -> list[Any]:
     """Return a VolumeSnapshot of the PVC a/db, and a content that belongs to the one with the UID `owner`."""
     taken = {
         "metadata": {"name": "daily", "namespace": "a", "uid": "own"},
         "spec": {"source": {"persistentVolumeClaimName": "db"}},
     }
-    status = {"snapshotHandle": "1.c.default.9.1", "creationTime": second * 10**9, "readyToUse": True}
+    status = {"snapshotHandle": handle, "creationTime": second * 10**9, "readyToUse": True}
     spec = {"driver": "block", "volumeSnapshotRef": {"uid": owner}, "sourceVolumeMode": "Block"}
     spec["source"] = {"volumeHandle": "1.c.default.9"}
     return [
@@ -323,10 +347,12 @@ def snapshot(second: int, *, owner: str = "own") -> list[Any]:
 
 
 def plan(*objects: Any, curve: Any = None, **request: Any) -> restore.Restore:
-    """Return the plan for the PVC a/db, which has a backup of second 5."""
+    """Return the plan for the PVC a/db, which has a backup of second 5. By default, no PV has lost its volume."""
     kubectl = kubernetes(FAST, *objects)
     kubectl.get = lambda *_: Namespace(ObjectMeta(uid="uid"))
-    curve = curve or answering([backup("a/db", 5)])
+    handles = [each.handle for each in objects if isinstance(each, PersistentVolume)]
+    live = [live_volume(int(each.rpartition(".")[2], 16)) for each in handles if each.startswith("1.c.")]
+    curve = curve or with_live(*live)
     (only,) = restore.run(kubectl, curve, {"block": False}, restore.Request("a", **request), 0, dry_run=True)
     return only
 
@@ -383,7 +409,101 @@ def test_newest_usable_source_is_chosen(
 def test_volume_that_was_purged_after_a_failed_recovery_is_not_reported_as_restored(
     objects: list[Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert plan(*objects).result == "failed" and "delete pv/old" in capsys.readouterr().err
+    assert plan(*objects, curve=with_live()).result == "failed" and "delete pv/old" in capsys.readouterr().err
+
+
+def with_live(*rows: dict[str, Any], **others: Any) -> Any:
+    """Return a `curve` function for a cluster with these volumes, and a backup of the PVC a/db of second 5."""
+    return answering([backup("a/db", 5)], **{"--recursive": list(rows)}, **others)
+
+
+RETAINED = [volume("old", 9)]
+RETAINED_SHARED = [volume("old", 9, handle="1.c/shared/pvc-1")]
+REPLACEABLE = [bound_claim("db"), volume("db", 9, "Bound", uid="live"), *snapshot(7)]
+READY = {"name": "shared", "status": "ready"}
+
+
+@pytest.mark.parametrize(
+    ("objects", "curve", "source"),
+    [
+        ([], with_live(volume=[deleted_volume(has_lost_data=True)]), "trash/db"),
+        (RETAINED, with_live(live_volume(9, has_lost_data=True)), "retained/old"),
+        (REPLACEABLE, with_live(live_volume(9, has_lost_data=True)), "snapshot/daily"),
+    ],
+)
+def test_source_with_lost_data_is_used_only_if_it_is_named(
+    objects: list[Any], curve: Any, source: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert plan(*objects, curve=curve, replace=True).result == "failed"
+    assert f"--from backup. To use it anyway, add --from {source}" in capsys.readouterr().err
+    assert plan(*objects, curve=curve, replace=True, sources=[source]).result == "planned"
+    assert "lost disks" in capsys.readouterr().err
+    assert plan(*objects, curve=curve, replace=True, sources=["backup"]).result == "planned"
+
+
+@pytest.mark.parametrize(
+    ("objects", "curve", "warning"),
+    [
+        (REPLACEABLE, with_live(live_volume(9), snapshot=[snapshot_row(predates_rescue=True)]), "in a rescue"),
+        ([], with_live(volume=[deleted_volume(rescued_ms=1)]), "in a rescue"),
+        (RETAINED, with_live(live_volume(9, rescued_ms=1)), "in a rescue"),
+        (RETAINED_SHARED, with_live(fs=[READY | {"rescued": "1970"}], shared=usage("pvc-1")), "in a rescue"),
+        (snapshot(7, handle="1.c/shared@daily"), with_live(fs=[READY | {"rescued": "1970"}]), "in a rescue"),
+        (RETAINED, with_live(live_volume(9, labels={LOST_LABEL: "0-4095"})), "lacks blocks"),
+    ],
+)
+def test_source_that_may_lack_writes_is_used_with_a_warning(
+    objects: list[Any], curve: Any, warning: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    planned = plan(*objects, curve=curve, replace=True)
+    assert planned.result == "planned" and planned.source.kind is not Kind.BACKUP
+    assert warning in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("objects", "curve"),
+    [
+        (RETAINED, with_live()),
+        (RETAINED_SHARED, with_live(fs=[READY])),
+        (RETAINED_SHARED, with_live()),
+        (REPLACEABLE, with_live(live_volume(9), snapshot=[])),
+        (
+            [
+                bound_claim("old"),
+                volume("old", 9, "Bound", uid="live", annotations={ORIGIN_ANNOTATION: f"retained {at(9)}"}),
+            ],
+            with_live(),
+        ),
+    ],
+    ids=["volume", "directory", "file system", "snapshot", "bound by an earlier command"],
+)
+def test_source_that_is_gone_is_neither_used_nor_passed_over(
+    objects: list[Any], curve: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    refused = plan(*objects, curve=curve, replace=True)
+    assert refused.result == "failed" and "no longer exists" in capsys.readouterr().err
+    assert plan(*objects, curve=curve, replace=True, sources=[refused.source.reference]).result == "failed"
+    assert plan(*objects, curve=curve, replace=True, sources=["backup"]).result == "planned"
+
+
+def test_defect_of_an_older_source_is_no_obstacle(capsys: pytest.CaptureFixture[str]) -> None:
+    planned = plan(volume("old", 3), curve=with_live())
+    assert (planned.source.kind, planned.result) == (Kind.BACKUP, "planned")
+    assert "no longer exists" not in capsys.readouterr().err
+
+
+def test_search_repeats_no_request_for_further_sources() -> None:
+    requests: list[tuple[str, ...]] = []
+
+    def curve(*words: str) -> Any:
+        requests.append(words)
+        return with_live(volume=[deleted_volume()], fs=[READY])(*words)
+
+    volumes = [volume(f"old{second}", second) for second in (1, 2)]
+    directories = [volume(name, 3, handle=f"1.c/shared/{name}") for name in ("one", "two")]
+    kubectl = kubernetes(*volumes, *directories, *snapshot(6), *snapshot(7))
+    restore_search.search(kubectl, curve, {"block": False, "fs": True}, "a", set(Kind))
+    assert len(requests) == len(set(requests))
 
 
 @pytest.mark.parametrize(("directory", "is_purged"), [("pvc-1", False), ("pvc-2", True)])
@@ -414,7 +534,7 @@ def test_claim_that_is_still_being_deleted_does_not_get_an_older_source(
         # Its last pod may end while the bucket is being listed.
         if is_gone and words[0] == "backup":
             objects.remove(claim)
-        return answering([backup("a/db", 5)])(*words)
+        return with_live(live_volume(1))(*words)
 
     kubectl = kubernetes_with(objects)
     (planned,) = restore.run(kubectl, curve, {"block": False}, restore.Request("a", names=["db"]), 0, dry_run=True)
@@ -454,7 +574,7 @@ def test_bucket_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
         def curve(*words: str) -> Any:
             if words[0] == "backup":
                 raise Unavailable("the bucket is down")
-            return answering([], store)(*words)
+            return answering([], store, **{"--recursive": [live_volume(9)]})(*words)
 
         return curve
 
@@ -462,10 +582,6 @@ def test_bucket_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
         plan(volume("old", 9), curve=without_bucket(None))
     assert plan(volume("old", 9), curve=without_bucket(None), sources=["retained"]).result == "planned"
     assert plan(volume("old", 9), curve=without_bucket("")).result == "planned"
-
-
-def with_live(row: dict[str, Any]) -> Any:
-    return answering([backup("a/db", 5)], **{"--recursive": [row]})
 
 
 @pytest.mark.parametrize(

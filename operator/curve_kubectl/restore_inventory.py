@@ -1,0 +1,130 @@
+"""Compare the sources of a restore with what Curve has, to find their *defects*.
+
+A PersistentVolume or a VolumeSnapshot looks the same after its data was lost. Only Curve's own lists show that. Each
+is requested when it is first needed, and at most once, however many sources there are.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from curve_kubectl import recorded_volume
+from curve_kubectl.client import Curve
+from curve_storage.model.lost_ranges import LOST_LABEL
+from curve_storage.untrusted import operand
+
+Row = Mapping[str, Any]
+"""One entry in the JSON output of a `curve` command."""
+
+
+@dataclass(frozen=True)
+class Defect:
+    """A known reason why a source may not have the data that its time suggests. Each is reported to the user.
+
+    Attributes:
+        text: What is wrong, as the rest of a sentence whose subject is the source.
+        needs_consent: Whether the source is used only if the user names it. No older one is used in its place.
+    """
+
+    text: str
+    needs_consent: bool = False
+
+
+MISSING = Defect("no longer exists in Curve", needs_consent=True)
+"""Not even the user's consent makes such a source usable."""
+LOST_DATA = Defect("may be unreadable, because its volume had data only on lost disks", needs_consent=True)
+LOST_BLOCKS = Defect("lacks blocks that could not be read from the volume")
+RESCUED = Defect("may have lost writes in a rescue")
+
+
+def _find_losses(volume: Row) -> Iterator[Defect]:
+    """Yield the defects that a block volume shares with its snapshots."""
+    if volume.get("has_lost_data"):
+        yield LOST_DATA
+    if volume["labels"].get(LOST_LABEL):
+        yield LOST_BLOCKS
+
+
+class Inventory:
+    """The volumes, snapshots and file systems of a cluster. Every attribute and method may raise CurveError."""
+
+    def __init__(self, curve: Curve) -> None:
+        self._curve = curve
+        self._directories: dict[str, dict[str, Row]] = {}
+
+    @cached_property
+    def volumes(self) -> dict[int, Row]:
+        """The block volumes outside the trash, by their IDs."""
+        return {int(row["id"]): row for row in self._curve("volume", "list", "--recursive")}
+
+    @cached_property
+    def deleted_volumes(self) -> Sequence[Row]:
+        """The block volumes in the trash."""
+        return list(self._curve("volume", "list", "--deleted"))
+
+    @cached_property
+    def filesystems(self) -> dict[str, Row]:
+        """The file systems that can have PVCs, by their names."""
+        ready = (row for row in self._curve("fs", "list") if row["status"] == "ready")
+        return {row["name"]: row for row in ready if recorded_volume.FILESYSTEM.fullmatch(row["name"])}
+
+    @cached_property
+    def _deleted_by_id(self) -> dict[int, Row]:
+        return {row["id"]: row for row in self.deleted_volumes}
+
+    @cached_property
+    def _snapshots(self) -> dict[tuple[int, int], Row]:
+        return {(row["volume_id"], row["sn"]): row for row in self._curve("snapshot", "list")}
+
+    def list_directories(self, filesystem: str) -> Mapping[str, Row]:
+        """Return the quota directories of a file system outside its trash, by their names."""
+        if filesystem not in self._directories:
+            rows = self._curve("fs", "usage", operand(filesystem))["directories"]
+            self._directories[filesystem] = {row["name"]: row for row in rows}
+        return self._directories[filesystem]
+
+    def list_deleted_directories(self, filesystem: str) -> Sequence[Row]:
+        """Return the quota directories in the trash of a file system."""
+        return list(self._curve("fs", "trash", "list", operand(filesystem), "--quota-directories"))
+
+    def find_volume_defects(self, handle: str, *, is_deleted: bool) -> Iterator[Defect]:
+        """Yield the defects of the volume with a CSI ID. `is_deleted` means that it was found in the trash."""
+        entry = recorded_volume.parse_handle(handle)
+        if entry is None:
+            return
+        if entry.filesystem:
+            yield from self._find_filesystem_defects(entry.filesystem)
+            must_be_listed = entry.filesystem in self.filesystems and not is_deleted
+            if must_be_listed and entry.path.removeprefix("/") not in self.list_directories(entry.filesystem):
+                yield MISSING
+            return
+        row = (self._deleted_by_id if is_deleted else self.volumes).get(entry.id)
+        if row is None:
+            yield MISSING
+            return
+        yield from _find_losses(row)
+        if row.get("rescued"):
+            yield RESCUED
+
+    def find_snapshot_defects(self, handle: str) -> Iterator[Defect]:
+        """Yield the defects of the snapshot with a CSI ID."""
+        if filesystem := recorded_volume.filesystem_of(handle):
+            yield from self._find_filesystem_defects(filesystem)
+            return
+        if (key := recorded_volume.parse_block_snapshot(handle)) is None:
+            return
+        if (row := self._snapshots.get(key)) is None:
+            yield MISSING
+            return
+        # The volume of a snapshot is in neither list once it has been purged.
+        if volume := (self._deleted_by_id if row["volume_deleted"] else self.volumes).get(row["volume_id"]):
+            yield from _find_losses(volume)
+        if row["predates_rescue"]:
+            yield RESCUED
+
+    def _find_filesystem_defects(self, name: str) -> Iterator[Defect]:
+        if name not in self.filesystems:
+            yield MISSING
+        elif self.filesystems[name].get("rescued"):
+            yield RESCUED
