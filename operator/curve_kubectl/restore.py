@@ -643,7 +643,9 @@ def run(
     kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], request: Request, seconds: float, *, dry_run: bool
 ) -> list[Restore]:
     """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
-    found = restore_search.search(kubectl, curve, drivers, request.namespace, request.searched_kinds)
+    found = restore_search.search(
+        kubectl, curve, drivers, request.namespace, request.searched_kinds, skip_unreadable=request.names_single_sources
+    )
     restores = select(found, request, partial(restore_search.find_namespace_uid, kubectl))
     check_claims_and_classes(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
     check_defects(restores, request)
@@ -760,7 +762,7 @@ def restore_claims(
     curve = kubectl.connect_to_curve()
     drivers = find_installed_drivers(kubectl)
     if list_all:
-        found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)
+        found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds, skip_unreadable=True)
         _warn(found.warnings)
         rows = [_describe(each, each.namespace) for each in found.sources if request.admits(each)]
         show_rows(rows, _LIST_COLUMNS, output, empty="There is nothing from which to restore a PVC.")

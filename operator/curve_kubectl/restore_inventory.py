@@ -11,6 +11,7 @@ from typing import Any
 
 from curve_kubectl import recorded_volume
 from curve_kubectl.client import Curve
+from curve_storage.errors import CurveError
 from curve_storage.model.lost_ranges import LOST_LABEL
 from curve_storage.untrusted import operand
 
@@ -34,6 +35,7 @@ class Defect:
 MISSING = Defect("no longer exists in Curve", needs_consent=True)
 """Not even the user's consent makes such a source usable."""
 LOST_DATA = Defect("may be unreadable, because its volume had data only on lost disks", needs_consent=True)
+UNREADABLE = Defect("is in a file system that cannot be read", needs_consent=True)
 LOST_BLOCKS = Defect("lacks blocks that could not be read from the volume")
 RESCUED = Defect("may have lost writes in a rescue")
 
@@ -47,10 +49,15 @@ def _find_losses(volume: Row) -> Iterator[Defect]:
 
 
 class Inventory:
-    """The volumes, snapshots and file systems of a cluster. Every attribute and method may raise CurveError."""
+    """The volumes, snapshots and file systems of a cluster. Every property and method may raise CurveError.
+
+    Attributes:
+        unreadable: The error of each file system whose directories could not be listed. It then seems to have none.
+    """
 
     def __init__(self, curve: Curve) -> None:
         self._curve = curve
+        self.unreadable: dict[str, CurveError] = {}
         self._directories: dict[str, dict[str, Row]] = {}
 
     @cached_property
@@ -80,13 +87,23 @@ class Inventory:
     def list_directories(self, filesystem: str) -> Mapping[str, Row]:
         """Return the quota directories of a file system outside its trash, by their names."""
         if filesystem not in self._directories:
-            rows = self._curve("fs", "usage", operand(filesystem))["directories"]
+            usage = self._read_filesystem(filesystem, "usage", operand(filesystem))
+            rows = usage["directories"] if usage else ()
             self._directories[filesystem] = {row["name"]: row for row in rows}
         return self._directories[filesystem]
 
     def list_deleted_directories(self, filesystem: str) -> Sequence[Row]:
         """Return the quota directories in the trash of a file system."""
-        return list(self._curve("fs", "trash", "list", operand(filesystem), "--quota-directories"))
+        return self._read_filesystem(filesystem, "trash", "list", operand(filesystem), "--quota-directories") or ()
+
+    def _read_filesystem(self, name: str, *words: str) -> Any:
+        """Return the output of a `curve fs` command, or None if it or an earlier one for that file system failed."""
+        if name not in self.unreadable:
+            try:
+                return self._curve("fs", *words)
+            except CurveError as error:
+                self.unreadable[name] = error
+        return None
 
     def find_volume_defects(self, handle: str, *, is_deleted: bool) -> Iterator[Defect]:
         """Yield the defects of the volume with a CSI ID. `is_deleted` means that it was found in the trash."""
@@ -97,7 +114,7 @@ class Inventory:
             yield from self._find_filesystem_defects(entry.filesystem)
             must_be_listed = entry.filesystem in self.filesystems and not is_deleted
             if must_be_listed and entry.path.removeprefix("/") not in self.list_directories(entry.filesystem):
-                yield MISSING
+                yield UNREADABLE if entry.filesystem in self.unreadable else MISSING
             return
         row = (self._deleted_by_id if is_deleted else self.volumes).get(entry.id)
         if row is None:
@@ -111,6 +128,8 @@ class Inventory:
         """Yield the defects of the snapshot with a CSI ID."""
         if filesystem := recorded_volume.filesystem_of(handle):
             yield from self._find_filesystem_defects(filesystem)
+            if filesystem in self.unreadable:
+                yield UNREADABLE
             return
         if (key := recorded_volume.parse_block_snapshot(handle)) is None:
             return

@@ -66,9 +66,19 @@ def find_namespace_uid(kubectl: Kubectl, name: str) -> str:
 
 
 def search(
-    kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], namespace: str, kinds: Collection[Kind]
+    kubectl: Kubectl,
+    curve: Curve,
+    drivers: Mapping[str, bool],
+    namespace: str,
+    kinds: Collection[Kind],
+    *,
+    skip_unreadable: bool = False,
 ) -> Findings:
-    """Return at least the sources of these kinds for the PVCs of a namespace, or of all for "". Raises CurveError."""
+    """Return at least the sources of these kinds for the PVCs of a namespace, or of all for "". Raises CurveError.
+
+    With `skip_unreadable`, a file system that cannot be read only causes a warning. That is for a user who picks a
+    source, instead of asking for the newest.
+    """
     found = Findings()
     inventory = Inventory(curve)
     status = curve("status")
@@ -106,6 +116,15 @@ def search(
             if namespace or not claim.startswith(f"{kubectl.namespace}/"):
                 _add_orphan(found, claim, orphan)
     _mark_defects(found, inventory, kinds)
+    for name, error in inventory.unreadable.items():
+        problem = f"cannot list the PVCs in the file system {name}, which may have the newest data: {error}"
+        if not skip_unreadable:
+            raise type(error)(
+                problem,
+                todo="Remove the cause and repeat the command, or choose a source from --list with --from KIND/NAME, "
+                "or use --from backup",
+            ) from error
+        found.warnings.append(problem)
     # Curve's own namespace has only the temporary PVCs of migrations.
     wanted = [each for each in found.sources if namespace or each.is_copied or each.namespace != kubectl.namespace]
     found.sources, warnings = restore_sources.sort(wanted, datetime.now(UTC))

@@ -17,11 +17,12 @@ from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl import restore, restore_search, restore_sources
 from curve_kubectl.migrate.state import key_of
+from curve_kubectl.restore_inventory import UNREADABLE
 from curve_kubectl.restore_search import Findings
 from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.output import message_to_dict
-from curve_storage.errors import Corruption, InvalidArgument, NotFound, Unavailable
+from curve_storage.errors import Corruption, DataLost, InvalidArgument, NotFound, Unavailable
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.lost_ranges import LOST_LABEL
 from curve_storage.model.standby_content import Empty
@@ -490,6 +491,31 @@ def test_defect_of_an_older_source_is_no_obstacle(capsys: pytest.CaptureFixture[
     planned = plan(volume("old", 3), curve=with_live())
     assert (planned.source.kind, planned.result) == (Kind.BACKUP, "planned")
     assert "no longer exists" not in capsys.readouterr().err
+
+
+def with_lost_filesystem(*words: str) -> Any:
+    if words[0] == "fs" and words[1] != "list":
+        raise DataLost("a partition was only on lost disks")
+    return with_live(volume=[deleted_volume()], fs=[READY])(*words)
+
+
+def test_named_source_is_used_although_a_file_system_is_lost(capsys: pytest.CaptureFixture[str]) -> None:
+    def run(*sources: str) -> list[restore.Restore]:
+        request = restore.Request("a", sources=sources)
+        drivers = {"block": False, "fs": True}
+        return restore.run(kubernetes(FAST), with_lost_filesystem, drivers, request, 0, dry_run=True)
+
+    for kinds in ([], ["trash"]):
+        with pytest.raises(DataLost, match=r"file system shared.*--from KIND/NAME"):
+            run(*kinds)
+    assert [each.result for each in run("trash/db")] == ["planned"]
+    assert "file system shared" in capsys.readouterr().err
+
+
+def test_volume_in_a_lost_file_system_is_listed_as_unreadable() -> None:
+    kubectl = kubernetes(*RETAINED_SHARED)
+    listed = restore_search.search(kubectl, with_lost_filesystem, {"block": True}, "a", set(Kind), skip_unreadable=True)
+    assert [each.defects for each in listed.sources] == [(), (UNREADABLE,)]
 
 
 def test_search_repeats_no_request_for_further_sources() -> None:
