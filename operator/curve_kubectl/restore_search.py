@@ -92,7 +92,7 @@ def search(
     by_handle = {each.handle: each for each in found.sources}
     for volume in volumes:
         # An interrupted restore may have created the PersistentVolume of a volume that is still in the trash.
-        if volume.handle not in by_handle:
+        if volume.spec.claim_ref and volume.handle not in by_handle:
             with _skipping_invalid(found, f"pv/{volume.name}"):
                 source = by_handle[volume.handle] = restore_sources.from_volume(volume, drivers[volume.driver])
                 _add_volume(found, source, volume, claim_uids)
@@ -108,6 +108,9 @@ def search(
     if Kind.SNAPSHOT in kinds:
         owners |= _add_snapshots(found, kubectl, drivers, cluster, namespace, by_handle)
     if Kind.RETAINED in kinds:
+        for volume in volumes:
+            if volume.spec.claim_ref is None and volume.handle not in by_handle:
+                _add_unclaimed(found, volume, drivers[volume.driver], namespace, owners)
         with _explaining_failure(Kind.RETAINED):
             orphans = restore_orphans.find(
                 kubectl, inventory, drivers, cluster, namespace=namespace, known=by_handle, owners=owners
@@ -180,7 +183,10 @@ def _skipping_invalid(found: Findings, subject: str) -> Iterator[None]:
 def _list_volumes(
     kubectl: Kubectl, drivers: Mapping[str, bool], cluster: str, namespace: str, seconds: float
 ) -> tuple[list[PersistentVolume], set[str]]:
-    """Return this cluster's PersistentVolumes for a namespace and the UIDs of its PVCs, once none is being released."""
+    """Return this cluster's PersistentVolumes for a namespace and the UIDs of its PVCs, once none is being released.
+
+    The PersistentVolumes without a `claimRef` are included for every namespace.
+    """
     deadline = time.monotonic() + seconds
     is_reported = False
     while True:
@@ -190,13 +196,12 @@ def _list_volumes(
             for each in kubectl.list(PersistentVolume)
             if each.driver in drivers
             and recorded_volume.cluster_of(each.handle) == cluster
-            and each.spec.claim_ref is not None
-            and namespace in ("", each.spec.claim_ref.namespace)
+            and (each.spec.claim_ref is None or namespace in ("", each.spec.claim_ref.namespace))
         ]
         # A PVC that is being deleted may be gone at any moment, and its volume then has the newest data.
         claims = kubectl.list_optional(PersistentVolumeClaim, namespace)
         claim_uids = {each.uid for each in claims if not each.is_deleting}
-        moving = [each.name for each in volumes if _is_being_released(each, claim_uids)]
+        moving = [each.name for each in volumes if each.spec.claim_ref and _is_being_released(each, claim_uids)]
         if not moving or time.monotonic() >= deadline:
             return volumes, claim_uids
         if not is_reported:
@@ -229,6 +234,27 @@ def _add_volume(found: Findings, source: Source, volume: PersistentVolume, claim
         # Until Kubernetes releases the volume, `taken` is the time at which it was bound, although its data is current.
         is_current = bool(uid) and volume.status.phase == "Bound"
         found.sources.append(replace(source, taken=datetime.now(UTC)) if is_current else source)
+
+
+def _add_unclaimed(
+    found: Findings, volume: PersistentVolume, shared: bool, namespace: str, owners: Mapping[str, str]
+) -> None:
+    """Add a PersistentVolume without a `claimRef` to the sources, or warn of it if it has no record of its last PVC.
+
+    `owners` has the PVC that snapshots and backups record for the name or the CSI ID of a volume.
+    """
+    if MIGRATION_KEY in volume.metadata.labels:
+        return
+    try:
+        source = restore_sources.from_unclaimed_volume(volume, shared)
+    except ValueError:
+        if claim := owners.get(volume.name) or owners.get(volume.handle):
+            found.warnings.append(
+                f"pv/{volume.name} is ignored, and may have newer data of {claim}: it has no claimRef"
+            )
+        return
+    if namespace in ("", source.namespace):
+        found.sources.append(source)
 
 
 def _add_orphan(found: Findings, claim: str, volume: restore_orphans.LiveVolume) -> None:

@@ -48,6 +48,7 @@ RESTORED_LABEL = "csi.curve.io/restored"
 """The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
 ORIGIN_ANNOTATION = "csi.curve.io/restored-from"
 """The annotation of a PersistentVolume that a restore has recovered, with the kind and the time of that source."""
+_UNCLAIMED = Defect("has no claimRef, so its data may be older than it seems", needs_consent=True)
 _BACKUP_HANDLES = ("backup.", "backup-id.")
 
 _Id = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,100}\Z")]
@@ -361,6 +362,20 @@ def from_volume(volume: PersistentVolume, shared: bool) -> Source:
         binding=volume.spec,
         is_replaced=claim_record.REPLACED_ANNOTATION in annotations,
     )
+
+
+def from_unclaimed_volume(volume: PersistentVolume, shared: bool) -> Source:
+    """Return a PersistentVolume whose `claimRef` was removed as a source of its last PVC. Raises ValueError.
+
+    Its time is that of the removal, because Kubernetes no longer shows when the PVC was deleted.
+    """
+    claim = claim_record.parse(volume.metadata.annotations.get(claim_record.RECORD_ANNOTATION, "")).metadata
+    spec = msgspec.structs.replace(volume.spec, claim_ref=ObjectReference(namespace=claim.namespace, name=claim.name))
+    # The time of an earlier recovery says nothing about the writes since.
+    annotations = {key: value for key, value in volume.metadata.annotations.items() if key != ORIGIN_ANNOTATION}
+    metadata = msgspec.structs.replace(volume.metadata, annotations=annotations)
+    source = from_volume(msgspec.structs.replace(volume, metadata=metadata, spec=spec), shared)
+    return replace(source, defects=(_UNCLAIMED,))
 
 
 def from_orphan(claim: str, volume: LiveVolume, now: datetime) -> Source:

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from curve_csi.snapshots import claims, handles
-from curve_kube.claim_record import NAMESPACE_UID_ANNOTATION, REPLACED_ANNOTATION
+from curve_kube.claim_record import NAMESPACE_UID_ANNOTATION, RECORD_ANNOTATION, REPLACED_ANNOTATION
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
@@ -491,6 +492,37 @@ def test_defect_of_an_older_source_is_no_obstacle(capsys: pytest.CaptureFixture[
     planned = plan(volume("old", 3), curve=with_live())
     assert (planned.source.kind, planned.result) == (Kind.BACKUP, "planned")
     assert "no longer exists" not in capsys.readouterr().err
+
+
+def unclaimed(second: int, annotations: dict[str, str]) -> PersistentVolume:
+    """Return pv/db, whose `claimRef` was removed in that second."""
+    available = volume("db", second, "Available", annotations=annotations)
+    return replace(available, spec=replace(available.spec, claim_ref=None))
+
+
+RECORDED = {RECORD_ANNOTATION: backup("a/db", 1)["labels"][MANIFEST_LABEL]}
+
+
+@pytest.mark.parametrize(
+    ("available", "sources", "source", "result"),
+    [
+        (unclaimed(9, RECORDED), [], "retained/db", "failed"),
+        (unclaimed(9, RECORDED | {ORIGIN_ANNOTATION: f"trash {at(1)}"}), [], "retained/db", "failed"),
+        (unclaimed(9, RECORDED), ["retained/db"], "retained/db", "planned"),
+        (unclaimed(9, RECORDED), ["backup"], "backup/a-db5", "planned"),
+        (unclaimed(3, RECORDED), [], "backup/a-db5", "planned"),
+    ],
+)
+def test_volume_whose_claim_ref_was_removed_is_a_source_that_must_be_named(
+    available: PersistentVolume, sources: list[str], source: str, result: str
+) -> None:
+    planned = plan(available, sources=sources)
+    assert (planned.source.reference, planned.result) == (source, result)
+
+
+def test_volume_without_a_claim_ref_or_a_record_is_not_passed_over_silently(capsys: pytest.CaptureFixture[str]) -> None:
+    plan(unclaimed(9, {}))
+    assert "pv/db is ignored, and may have newer data of a/db" in capsys.readouterr().err
 
 
 def with_lost_filesystem(*words: str) -> Any:
