@@ -104,7 +104,8 @@ class Environment:
         volumes = self.state.volumes if isinstance(self.state, model.ClusterState) else []
         sources = [RestoreSource(each.name, "backup/nightly", 1, GiB) for each in volumes if each.claim]
         for time, reference in enumerate(("backup/old", "trash/new", "retained/replaced")):
-            sources.append(RestoreSource("shop/secret-deleted", reference, time, GiB, "replaced" in reference))
+            defect = "lacks blocks" if "new" in reference else ""
+            sources.append(RestoreSource("shop/secret-deleted", reference, time, GiB, "replaced" in reference, defect))
         return SourceListing(self.clock.wall(), sources)
 
     async def check(self, user: User, action: Action, state: model.ClusterState) -> Sequence[str]:

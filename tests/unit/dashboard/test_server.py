@@ -309,7 +309,8 @@ async def test_only_an_administrator_restores_a_deleted_claim_and_only_from_its_
         ("shop/data", "exists", "backup/nightly"),
     ]
     form = (await dashboard.get("admin", "/actions/restore-deleted", target=target))[1]
-    assert re.search(r"selected>[\d,]+ \w+ ago: trash/new", form)
+    assert re.search(r"selected>[\d,]+ \w+ ago: trash/new \(lacks blocks\)", form)
+    assert "It lacks blocks" in (await dashboard.get("admin", "/restore"))[1]
     for user, fields, status in (
         ("tenant", {}, 403),
         ("admin", {"source": "backup/nightly"}, 404),
