@@ -773,8 +773,8 @@ restore_findings:
   <<: *incomplete
   summary: A restore of the metadata needs a review.
   remedy: >-
-    Review the [differences from the backup](../how-to/recover-metadata.md#differences-from-the-backup), and run
-    `curve metadata accept`.
+    Resolve the [differences from the backup](../how-to/recover-metadata.md#differences-from-the-backup) first, because
+    `curve metadata accept` gives up missing data.
 other_reason:
   summary: The MDS reports a problem that this version does not know.
   remedy: Use the same version of Curve as the cluster.

@@ -193,12 +193,14 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
     tables = context.tables
     if tables.findings:
         kinds = Counter(kind for kind, _ in sorted(tables.findings))
-        yield HealthReason(
-            "restore_findings",
-            "the metadata restore has findings to review: "
-            f"{', '.join(f'{count} {kind}' for kind, count in kinds.items())}. List them with `curve metadata "
-            "status`, then run: curve metadata accept",
-        )
+        counts = ", ".join(f"{count} {kind}" for kind, count in kinds.items())
+        advice = "List them with `curve metadata status`, then run: curve metadata accept"
+        if restore_findings.may_miss_data(tables):
+            advice = (
+                "List them with `curve metadata status`. Volumes may LACK DATA that only lost disks had, so I/O to "
+                f"unallocated space waits, and snapshots are refused. {restore_findings.MISSING_REMEDY}"
+            )
+        yield HealthReason("restore_findings", f"the metadata restore has findings to review: {counts}. {advice}")
     if unknown := context.unknown_copysets():
         holders = sorted({holder for key in unknown for holder in context.monitor.holders[key]})
         yield HealthReason(

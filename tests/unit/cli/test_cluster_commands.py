@@ -287,3 +287,19 @@ def test_accept_asks_before_it_gives_up_missing_data(site: Site, monkeypatch: py
     assert len(context.tables.findings) == 1
     site.curve("metadata accept --yes")
     assert not context.tables.findings
+
+
+def test_accept_lists_the_file_system_that_still_needs_adopting(site: Site) -> None:
+    findings = restore_findings.pool_found(2, "b"), restore_findings.filesystem_found(7, ())
+    asyncio.run(site.term().context.state.commit(*findings))
+    output = site.curve("metadata accept")
+    assert "accepted 1 difference(s)" in output
+    assert "curve metadata adopt-fs 7" in output
+    assert "pool_found" not in output
+
+
+def test_status_says_what_missing_data_blocks_and_what_accepting_it_costs(site: Site) -> None:
+    asyncio.run(site.term().context.state.commit(restore_findings.data_missing("a")))
+    (reason,) = site.term().health.evaluate()
+    assert "I/O to unallocated space waits" in reason.message
+    assert restore_findings.MISSING_REMEDY in reason.message

@@ -204,6 +204,10 @@ def restore(
     _show(asyncio.run(work()), output)
 
 
+def _describe_finding(finding: pb.Finding) -> str:
+    return f"{finding.kind} {finding.id}: {finding.message}"
+
+
 def _show(state: pb.State, output: Format) -> None:
     data = message_to_dict(state)
 
@@ -211,7 +215,7 @@ def _show(state: pb.State, output: Format) -> None:
         last = f"restored at {data['restored']}" if data["restored"] else "never restored"
         out.print(f"being restored: {state.restoring}" if state.restoring else last)
         for finding in state.findings:
-            out.print(f"{finding.kind} {finding.id}: {finding.message}")
+            out.print(_describe_finding(finding))
 
     show(data, output, render)
 
@@ -233,6 +237,10 @@ def accept(
     if not yes and any(each.kind == "data_missing" and (not ids or each.id in ids) for each in findings):
         confirm("Permanently give up what only the lost disks had? A newer metadata backup may know more of it.")
     call_mds(config, lambda mds: mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
+    remaining = call_mds(config, lambda mds: mds.metadata.GetState(pb.Empty())).findings
+    say(f"accepted {sum(each not in remaining for each in findings)} difference(s)")
+    if remaining:
+        say("These remain:", *map(_describe_finding, remaining))
 
 
 @app.command("adopt")
