@@ -303,3 +303,7 @@ def test_status_says_what_missing_data_blocks_and_what_accepting_it_costs(site: 
     (reason,) = site.term().health.evaluate()
     assert "I/O to unallocated space waits" in reason.message
     assert restore_findings.MISSING_REMEDY in reason.message
+
+
+def test_accepting_a_rescue_advises_a_metadata_backup(site: Site) -> None:
+    assert "curve metadata backup" in site.curve("rescue --accept")

@@ -167,7 +167,10 @@ def restore(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Restore a metadata backup and reconcile it with the data on the chunkservers. Attached volumes stay usable."""
+    """Restore a metadata backup and reconcile it with the data on the chunkservers.
+
+    Attached volumes stay usable, unless a rescue has followed the backup.
+    """
     if in_place == bool(file or service_config):
         raise InvalidArgument(
             "specify a FILE, --service-config or --in-place", todo="See `curve metadata restore --help`"

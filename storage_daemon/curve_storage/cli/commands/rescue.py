@@ -70,6 +70,10 @@ def rescue(
             f"accepted the rescue of {len(accepted.volumes)} volume(s) and {len(accepted.filesystems)} file system(s)"
         )
         show(message_to_dict(accepted), output, lambda out: out.print(text))
+        say(
+            "Now run `curve metadata backup`. Restoring a backup from before the rescue fences the attached volumes",
+            err=True,
+        )
         return
 
     def call(names: Iterable[str], *, dry_run: bool) -> mds_pb2.RescueReply:
