@@ -307,3 +307,26 @@ def test_status_says_what_missing_data_blocks_and_what_accepting_it_costs(site: 
 
 def test_accepting_a_rescue_advises_a_metadata_backup(site: Site) -> None:
     assert "curve metadata backup" in site.curve("rescue --accept")
+
+
+@pytest.fixture
+def copy_volume(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    """Create the volume /a, and replace the call that makes a full copy."""
+    volume = site.data("volume create /a --size 1Gi")
+    call = AsyncMock(return_value=backups_pb2.Task(volume_id=int(volume["id"])))
+    monkeypatch.setattr("curve_storage.cli.commands.clone.copy_volume", call)
+    return call
+
+
+def test_full_copy_into_a_missing_directory_is_refused(site: Site, copy_volume: AsyncMock) -> None:
+    assert "--parents" in site.curve("volume clone /a /typo/x --pool default", status=3)
+    copy_volume.assert_not_called()
+
+
+@pytest.mark.parametrize("target", ["/x", "/existing/x", "/new/x --parents"])
+def test_full_copy_starts_if_its_directory_exists_or_may_be_created(
+    site: Site, copy_volume: AsyncMock, target: str
+) -> None:
+    site.curve("volume mkdir /existing")
+    site.curve(f"volume clone /a {target} --pool default")
+    copy_volume.assert_awaited_once()

@@ -14,7 +14,7 @@ from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, snap
 from curve_storage.cli.output import Format, message_to_dict
 from curve_storage.cli.progress import progress_bar
 from curve_storage.cli.terminal import confirm, say
-from curve_storage.errors import FullCopyRequired
+from curve_storage.errors import FullCopyRequired, NotFound
 from curve_storage.proto import backups_pb2, mds_pb2, snapshots_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import parse_size
@@ -42,10 +42,21 @@ async def _wait_until_independent(client: MdsClient, volume: mds_pb2.Volume) -> 
     return volume
 
 
+async def _check_directory(client: MdsClient, path: str) -> None:
+    try:
+        await client.namespace.ListDirectory(mds_pb2.ListDirectoryRequest(path=path, limit=1))
+    except NotFound as error:
+        raise NotFound("the directory does not exist", where=path, todo="To create it, add --parents") from error
+
+
 async def _copy(
     config: Path | None, client: MdsClient, source: snapshots_pb2.SnapshotRef, wanted: mds_pb2.CreateVolumeRequest
 ) -> mds_pb2.Volume:
     """Make a full copy through the snapshotclone service, by default in the source's pool, and return the volume."""
+    parent = wanted.path.rpartition("/")[0]
+    # The service always creates missing directories.
+    if parent and not wanted.create_parents:
+        await _check_directory(client, parent)
     volume = source.volume
     # The sequence number of the snapshot to copy. With 0, the volume itself is copied.
     sn = 0
