@@ -215,6 +215,8 @@ class Playground:
             layout = self._prepare(options)
             began = time.time()
             started = self.start_missing(layout)
+            # The commands that repair an unhealthy cluster need this file, so it must not wait for the health.
+            layout.client_file.write_text((self.directory / "config" / "client.yaml").read_text())
             wait = StartupWaiter(layout, started, timeout, start_missing=self.start_missing, progress=self._progress)
             client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=2.0)
             try:
@@ -229,7 +231,6 @@ class Playground:
                 await client.close()
             if layout.state.volumehost:
                 await wait.for_volumehost()
-            layout.client_file.write_text((self.directory / "config" / "client.yaml").read_text())
             return layout
 
     def start_missing(self, layout: PlaygroundLayout, leave: Collection[str] = ()) -> list[str]:

@@ -167,7 +167,7 @@ class PlaygroundLayout:
         self.directory = directory
         self.state = state
         self.logs = directory / "logs"
-        # The user's copy of config/client.yaml. It is created when the playground is ready, and removed when it stops.
+        # The user's copy of config/client.yaml. It is created when the playground starts, and removed when it stops.
         self.client_file = directory / "client.yaml"
         self.host_root = directory / "volumehost"
         self.host_socket = self.host_root / "host.sock"

@@ -177,8 +177,10 @@ class StartupWaiter:
             await asyncio.sleep(POLL_INTERVAL)
 
     def _exited_error(self, program: Program) -> Unavailable:
+        # An error is printed as one line, with any line breaks escaped.
+        lines = " | ".join(last_lines(program.log).splitlines())
         return Unavailable(
-            f"{program.name} has exited; its last log lines are:\n{last_lines(program.log)}\n",
+            f"{program.name} has exited; its last log lines are: {lines}",
             where=str(self._layout.directory),
             todo=f"Fix the error and run `curve playground up` again. The full log is {program.log}",
         )

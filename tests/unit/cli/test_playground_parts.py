@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import yaml
@@ -197,3 +198,32 @@ def test_process_counts_as_alive_until_its_last_thread_exits() -> None:
     finally:
         child.kill()
         child.wait()
+
+
+@pytest.fixture
+async def failed_start(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> errors.Unavailable:
+    """Return the error of a playground whose processes exit at once, after they have logged two lines."""
+
+    def start_missing(_self: Playground, layout: PlaygroundLayout) -> list[str]:
+        layout.logs.mkdir(exist_ok=True)
+        for program in layout.programs().values():
+            program.log.write_text("first\nsecond\n")
+        return list(layout.programs())
+
+    client = AsyncMock()
+    client.admin.GetStatus.side_effect = errors.Unavailable("no MDS answers")
+    monkeypatch.setenv("CURVE_ETCD", sys.executable)
+    monkeypatch.setattr(Playground, "start_missing", start_missing)
+    monkeypatch.setattr("curve_storage.playground.cluster.MdsClient", lambda *_, **__: client)
+    options = PlaygroundOptions(chunkservers=1, sparse=True, volumehost=False)
+    with pytest.raises(errors.Unavailable) as raised:
+        await Playground(tmp_path_factory.mktemp("playground")).up(options)
+    return raised.value
+
+
+async def test_playground_that_fails_to_start_has_a_client_file(failed_start: errors.Unavailable) -> None:
+    assert (Path(failed_start.where) / "client.yaml").exists()
+
+
+async def test_error_of_an_exited_process_quotes_its_log_on_one_line(failed_start: errors.Unavailable) -> None:
+    assert failed_start.what.endswith("first | second")
