@@ -92,12 +92,14 @@ def signature(
 
     The applied index is left out and the size is rounded, because they change with every write. This must be cheap,
     because it may run for every copyset at every heartbeat.
+
+    A replica reports when it loses its leader, so that the preview of a rescue knows where its log ends.
     """
     membership = status.membership
     return (
         status.role is Role.LEADER, status.term, membership.epoch, membership.voters, membership.learners,
         status.change, status.change_error, status.corrupt, unreached, status.halted, behind, _progress(status),
-        size and _rounded(size),
+        size and _rounded(size), status.leader == 0,
     )  # fmt: skip
 
 

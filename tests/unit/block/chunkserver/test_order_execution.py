@@ -173,6 +173,19 @@ async def test_create_is_done_once_and_reported(node: HeartbeatHarness) -> None:
     assert len(fifth.copysets) == 1
 
 
+async def test_follower_reports_the_end_of_its_log_when_it_loses_its_leader(node: HeartbeatHarness) -> None:
+    node.host.leading = False
+    node.host.leader_elsewhere = 1
+    await node.beat(order(Order.CREATE, members=[1, 2, 3], epoch=1))
+    await node.beat()
+    node.host.logs[GROUP].append((b"", b""))
+    assert not (await node.beat()).copysets
+    node.host.leader_elsewhere = 0
+    request = await node.beat()
+    assert not request.full
+    assert [each.last_index for each in request.copysets] == [1]
+
+
 async def test_a_joining_replica_is_not_its_own_voter(node: HeartbeatHarness) -> None:
     await node.beat(order(Order.CREATE, members=[1, 2, 4], epoch=9))
     assert node.host.memberships[GROUP] == Membership(voters=(1, 2, 4), epoch=9)
