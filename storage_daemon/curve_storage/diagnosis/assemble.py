@@ -32,6 +32,12 @@ def without_mds(time: float, reason: str) -> ClusterState:
     return ClusterState(time=time, unknown=dict.fromkeys(_MDS_PARTS, reason))
 
 
+def _is_expected_failure(state: ClusterState, scrape: Scrape) -> bool:
+    """Return whether a scrape has failed because the daemon's disk was declared lost."""
+    target = scrape.target
+    return bool(scrape.error) and target.component in ("chunkserver", "metaserver") and target.node in state.lost_nodes
+
+
 def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kubernetes | None = None) -> ClusterState:
     """Combine what the MDS has reported with the daemons' metrics and the Kubernetes objects into a new state.
 
@@ -40,7 +46,8 @@ def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kuberne
     unknown = {part: reason for part, reason in state.unknown.items() if part != "scrapes"}
     if not scrapes:
         unknown["scrapes"] = "no metrics addresses are known. Outside Kubernetes, give them with --metrics"
-    state = replace(state, scrapes=list(scrapes), kubernetes=kubernetes, unknown=unknown)
+    scrapes = [each for each in scrapes if not _is_expected_failure(state, each)]
+    state = replace(state, scrapes=scrapes, kubernetes=kubernetes, unknown=unknown)
     used = {series.labels["volume"]: int(value) for _, series, value in state.select("curve_volume_used_bytes")}
     volumes = [replace(each, used=used.get(str(each.id), each.used)) for each in list_block_volumes(state)]
     created = {volume.id: volume.created for volume in volumes}

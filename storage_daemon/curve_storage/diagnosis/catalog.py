@@ -31,6 +31,7 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
         leads: Whether it is listed first, because it also causes transient findings that cannot be traced to it.
         detail: What the documentation adds to the summary. `docs/generate.py` fills in its `{placeholders}`.
         remedy: What to do. It may contain Markdown links, which only the documentation shows.
+        remedy_without_kubernetes: What to do outside Kubernetes, if that differs.
         thresholds: The limits at which both the diagnosis and the alert rules report it.
         runbook: A page of the documentation, or the name of the alert whose runbook applies.
         effect: What it does to the affected claims. A "symptom" shows that a claim is stuck, but not why. "may_block"
@@ -46,6 +47,7 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
     leads: bool = False
     detail: str = ""
     remedy: str
+    remedy_without_kubernetes: str = ""
     thresholds: dict[str, int] = {}
     runbook: str
     severity: Literal["critical", "warning", "info"] = WARNING

@@ -81,6 +81,9 @@ node_down:
   remedy: >-
     Check the node's power and network, and start it. If it will not return,
     [replace it](../how-to/recover-from-node-failure.md). If most nodes will not, run `kubectl curve rescue NODE...`.
+  remedy_without_kubernetes: >-
+    Check the node's power and network, and start it. If it will not return, replace it. If most nodes will not, run
+    `curve rescue NODE...`.
   runbook: how-to/recover-from-node-failure.md
 node_silent:
   leads: true
@@ -135,6 +138,9 @@ etcd_unavailable:
   remedy: >-
     Start the etcd members that are down, and check the network between them and the MDS. If most of their nodes are
     permanently lost, run `kubectl curve rescue NODE...`.
+  remedy_without_kubernetes: >-
+    Start the etcd members that are down, and check the network between them and the MDS. If most of them are
+    permanently lost, start an empty etcd and run `curve metadata restore FILE`.
   runbook: CurveEtcdQuorumLost
 mds_unreachable:
   severity: critical
@@ -145,6 +151,9 @@ mds_unreachable:
   remedy: >-
     Check that the MDS and a majority of the etcd members are running and reachable. If most of their nodes are
     permanently lost, run `kubectl curve rescue NODE...`.
+  remedy_without_kubernetes: >-
+    Check that the MDS and a majority of the etcd members are running and reachable. If most etcd members are
+    permanently lost, start an empty etcd and run `curve metadata restore FILE`.
   runbook: CurveNoMdsLeader
 dns_unavailable:
   severity: critical

@@ -165,6 +165,8 @@ async def _read_topology(mds: MdsClient, state: ClusterState) -> None:
     state.pools = [convert.pool(each) for each in pools.pools]
     state.largest_volume = {each.name: each.largest_volume for each in pools.pools if each.kind == pb.POOL_KIND_BLOCK}
     state.disks = [convert.disk(each) for each in disks.chunkservers if each.admin != pb.ADMIN_STATE_RETIRED]
+    lost = {convert.disk(each).node for each in disks.chunkservers if each.lost and each.server}
+    state.lost_nodes = sorted(lost - {disk.node for disk in state.disks})
     state.moves = [convert.move(each) for each in schedule.operators]
 
 

@@ -6,7 +6,7 @@ applies a group of rules to it. The *catalog* lists all kinds of findings with t
 
 from collections.abc import Collection, Iterator, Sequence
 
-from curve_storage.diagnosis.catalog import make_finding, merge, rank, restrict
+from curve_storage.diagnosis.catalog import entries, make_finding, merge, rank, restrict
 from curve_storage.diagnosis.causes import fold, name_only_claims, prioritize
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState
 from curve_storage.diagnosis.report import SEVERITIES, Finding
@@ -41,6 +41,9 @@ def derive_findings(
     if state.kubernetes:
         found += check_kubernetes(state, state.kubernetes)
         found += check_backups(state, state.kubernetes)
+    else:
+        for finding in found:
+            finding.remedy = entries()[finding.code].remedy_without_kubernetes or finding.remedy
     # `rank` is the order of the catalog. Findings of one kind about one subject are merged into the most severe one.
     found = merge(sorted(found, key=lambda finding: (SEVERITIES.index(finding.severity), rank(finding))))
     if namespaces is None:

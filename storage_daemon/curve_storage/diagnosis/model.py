@@ -288,6 +288,7 @@ class ClusterState(Struct, kw_only=True):
     Attributes:
         status: None if no MDS answered.
         largest_volume: The size of the largest volume that can be created, by pool.
+        lost_nodes: The nodes all of whose disks were declared lost.
         backups: The newest backups of each volume, as `ListLatestReply` in backups.proto defines them.
         standby_copies: These are also unknown if the backups are.
         backups_time: When the backups and the copies were listed, which happens less often than the rest.
@@ -302,6 +303,7 @@ class ClusterState(Struct, kw_only=True):
     pools: list[Pool] = []
     largest_volume: dict[str, int] = {}
     disks: list[Disk] = []
+    lost_nodes: list[str] = []
     replica_sets: list[ReplicaSet] = []
     volumes: list[Volume] = []
     trash: list[Volume] = []

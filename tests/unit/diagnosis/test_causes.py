@@ -14,7 +14,7 @@ from curve_storage.diagnosis.bundle import write_bundle
 from curve_storage.diagnosis.catalog import entries, format_summary, remedy_for_erased_disks
 from curve_storage.diagnosis.causes import flatten, fold
 from curve_storage.diagnosis.findings import derive_findings, examine
-from curve_storage.diagnosis.model import ClusterState, Pool, Reason, Status
+from curve_storage.diagnosis.model import ClusterState, Pool, Reason, ReplicaSet, Status
 from curve_storage.diagnosis.samples import Scrape, Target
 from curve_storage.proto import mds_pb2
 from tests.unit.diagnosis.states import cluster, with_dead_nodes, with_kubernetes
@@ -167,3 +167,37 @@ def test_doctor_lists_the_problems_of_single_claims_separately(tmp_path: Path) -
     above, _, below = run(tmp_path, with_dead_nodes("n2"), "doctor").stdout.partition("Problems of single PVCs")
     assert "Node n2 is down." in above.splitlines()[0] and "shop/typo" not in above
     assert "The StorageClass of PVC shop/typo does not exist." in below
+
+
+@pytest.fixture
+def rescuing() -> ClusterState:
+    """Return a cluster without Kubernetes just after the disks of the nodes n7 and n8 were declared lost."""
+    state = cluster(
+        status=reporting(("copyset_unavailable", 0)),
+        replica_sets=[ReplicaSet(pool=1, disks=(1, 7, 8), healthy=(1,), available=False)],
+        lost_nodes=["n7", "n8"],
+    )
+    targets = [Target(name=kind, component=kind, node="n7") for kind in ("chunkserver", "metaserver")]
+    return assemble(state, [*state.scrapes, *(Scrape(target=each, time=0, error="refused") for each in targets)])
+
+
+def test_daemons_of_lost_disks_are_not_reported_as_silent(rescuing: ClusterState) -> None:
+    assert outline(rescuing) == [["copyset_unavailable"]]
+
+
+def test_missing_quorum_during_a_rescue_advises_waiting(rescuing: ClusterState) -> None:
+    assert "wait for the rescue" in examine([rescuing])[0].remedy
+
+
+def test_missing_quorum_during_a_rescue_advises_starting_a_disk_that_is_down(rescuing: ClusterState) -> None:
+    rescuing.disks[0].state = "offline"
+    assert examine([rescuing])[0].remedy.startswith("Start the chunkservers")
+
+
+def test_remedy_for_dead_nodes_names_the_plugin_only_on_kubernetes() -> None:
+    state = with_dead_nodes("n2", "n3")
+    assert "`kubectl curve rescue" in examine([state])[0].remedy
+    state.kubernetes = None
+    state.disks[2].node = "n2"
+    (finding,) = (each for each in derive_findings(state) if each.code == "node_down")
+    assert "`curve rescue" in finding.remedy

@@ -21,6 +21,7 @@ from curve_storage.model.pool_names import is_local_pool
 from curve_storage.untrusted import shell_word
 
 _SILENT_MOUNT_SECONDS: Final = threshold("mount_silent", "minutes") * 60
+_RESCUE_REMEDY: Final = "No disk is down, so wait for the rescue to finish. `curve rescue` shows its progress."
 
 
 def check_mds(state: ClusterState) -> Iterator[Finding]:
@@ -49,7 +50,7 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
         evidence = reason.message.removesuffix(f". {advice}")
         name, places = _locate(code, disks.get(reason.disk), pools.get(reason.pool, ""))
         finding = make_finding(code, subject, evidence, _find_affected(state, reason), name=name, places=places)
-        finding.remedy = advice
+        finding.remedy = _RESCUE_REMEDY if code == "copyset_unavailable" and _is_rescuing(state) else advice
         if reason.critical:
             finding.severity = CRITICAL
         if code in ("chunkserver_unstable", "chunkserver_offline") and reason.disk in running:
@@ -72,6 +73,15 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
     yield from _check_mounts(state)
     if state.status.is_feature_level_blocked:
         yield make_finding("upgrade_unfinished", "cluster", state.status.feature_level_note)
+
+
+def _is_rescuing(state: ClusterState) -> bool:
+    """Return whether all disks work, and each copyset without a quorum still has a member that has left the cluster."""
+    if not state.disks or any(disk.state != "online" for disk in state.disks):
+        return False
+    present = {disk.id for disk in state.disks}
+    unavailable = [each for each in state.replica_sets if not each.available]
+    return bool(unavailable) and not any(present.issuperset(each.disks) for each in unavailable)
 
 
 def _check_mounts(state: ClusterState) -> Iterator[Finding]:
