@@ -116,7 +116,7 @@ def check_mention(words: list[str]) -> None:
     while words and hasattr(node, "commands") and not words[0].startswith("-"):
         node = node.commands[words.pop(0)]
     options = {option for parameter in node.params for option in (*parameter.opts, *parameter.secondary_opts)}
-    assert {word for word in words if word.startswith("-")} <= {"--help", *options}
+    assert {word for word in words if word.startswith("-")} <= {"-", "--help", *options}
 
 
 @pytest.mark.parametrize(
