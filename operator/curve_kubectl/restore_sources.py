@@ -494,7 +494,9 @@ def find_latest_namespace(sources: Sequence[Source], now: datetime) -> str:
 
 def _describe_defects(source: Source) -> list[str]:
     """Return a warning for each way in which a source may not give the PVC back as it was."""
-    defects = [f"{each.text}. Choose another from --list with --from" for each in source.defects]
+    # `restore.check_defects` gives the remedy for the defects that need the user's consent.
+    remedy = "Choose another from --list with --from"
+    defects = [each.text if each.needs_consent else f"{each.text}. {remedy}" for each in source.defects]
     if source.kind is Kind.BACKUP and not source.storage_class:
         modes = f"{source.claim.spec.access_modes[0]} and the volumeMode {source.claim.spec.volume_mode}"
         defects.append(f"has no record of the PVC, which gets {modes} unless it replaces another")

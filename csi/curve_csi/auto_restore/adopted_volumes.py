@@ -46,7 +46,7 @@ class AdoptedVolumes:
         self._blocks = BlockBackend(cluster.mds, driver)
         self._files = FilesystemBackend(cluster)
         self._lock = asyncio.Lock()
-        self._listed_in: metadata_pb2.State | None = None
+        self._state_at_listing: metadata_pb2.State | None = None
         self._handles: dict[str, list[str]] = {}
         """The CSI IDs of the volumes of each PVC."""
 
@@ -60,12 +60,12 @@ class AdoptedVolumes:
         state = await self._mds.metadata.GetState(metadata_pb2.Empty(), timeout=MDS_TIMEOUT)
         self._check_all_adopted(state)
         async with self._lock:
-            if state != self._listed_in:
+            if state != self._state_at_listing:
                 handles = defaultdict(list)
                 async for handle, labels in self._list():
                     handles[labels.get(CLAIM_LABEL, "")].append(handle)
                 self._handles = handles
-                self._listed_in = state
+                self._state_at_listing = state
         for handle in self._handles.get(claim, ()):
             # It may have been deleted, or been given to another PVC, since it was listed.
             volume = await self._read(handle)
@@ -86,12 +86,13 @@ class AdoptedVolumes:
     def _check_all_adopted(self, state: metadata_pb2.State) -> None:
         """Raise FailedPrecondition while a restore of the metadata has found data that the listing cannot show."""
         kind = "filesystem_found" if self._is_shared else "volume_found"
+        noun = "file system" if self._is_shared else "volume"
         for finding in state.findings:
             if finding.kind == kind:
                 raise FailedPrecondition(
-                    "cannot restore the PVC: its newest data may be in what a restore of the metadata has found",
-                    where=f"{kind} {finding.id}",
-                    todo=f"Adopt or remove that, as `kubectl curve metadata status` describes. {FOR_EMPTY_VOLUME}",
+                    f"cannot restore the PVC: a restore of the metadata has found {noun} {finding.id}, which is not "
+                    "adopted yet and may have the PVC's newest data",
+                    todo=f"Adopt or delete it, as `kubectl curve metadata status` describes. {FOR_EMPTY_VOLUME}",
                 )
 
     async def _list(self) -> AsyncIterator[tuple[str, Mapping[str, str]]]:

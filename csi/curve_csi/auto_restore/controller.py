@@ -179,12 +179,13 @@ class AutoRestore:
                 continue
             try:
                 await rpc.CancelTask(backups_pb2.TaskRef(id=task.id))
-            # FailedPrecondition would tell the provisioner that no volume exists.
             except FailedPrecondition as error:
+                # This is Unavailable, because FailedPrecondition would tell the provisioner that no volume exists.
                 raise Unavailable(
-                    f"cannot restore the PVC from the backup that {RESTORE_FROM} names: its volume already has another",
+                    f"cannot restore the PVC from the backup that {RESTORE_FROM} names: its volume has already been "
+                    "restored from another backup",
                     where=task.source,
-                    todo="Remove the annotation to keep that one, or create the PVC again with the annotation",
+                    todo="Remove the annotation to keep that data, or create the PVC again with the annotation",
                 ) from error
 
     async def _is_class_encrypted(self, request: csi.CreateVolumeRequest) -> bool:
@@ -243,18 +244,18 @@ def _is_reinstalled(claim: PersistentVolumeClaim, namespace: Namespace, earlier:
     default, the PVCs of a StatefulSet are neither, and are deleted only with their namespace.
 
     Raises:
-        FailedPrecondition: The PVC must wait, because its owners do not tell.
+        FailedPrecondition: The PVC must wait, because only one of the two PVCs has an owner.
     """
     if HELM_RELEASE in claim.metadata.annotations or earlier.namespace_uid not in ("", namespace.uid):
         return True
     owners = _list_owners(claim)
     # A StatefulSet adds itself as the owner only after it has created the PVC, so a missing owner proves nothing.
     if bool(owners) != bool(earlier.owners):
+        hint = "" if owners else "A StatefulSet adds the owner within seconds. "
         raise FailedPrecondition(
             "cannot restore the PVC: an earlier PVC of this name has been restored, and only one of the two has an "
             "owner, so it is unknown whether that PVC was deleted on purpose",
-            todo="A StatefulSet adds the owner within seconds. "
-            + catalog.describe_choices(f"{claim.namespace}/{claim.name}"),
+            todo=hint + catalog.describe_choices(f"{claim.namespace}/{claim.name}"),
         )
     # Owners that were deleted and installed again have new UIDs.
     return bool(owners) and set(owners).isdisjoint(earlier.owners)

@@ -115,7 +115,7 @@ class MdsView:
         reasons: The problems that explain `health`.
         level: The cluster's feature level.
         retired: The IDs of retired daemons, which `chunkservers` omits.
-        lost: Whether etcd is empty although disks with data are trying to register.
+        lost: Whether etcd has no pool although disks with data are trying to register.
         store_volumes: The paths of the object servers' volumes.
         rescued: Whether a rescue may have lost writes, and has not been accepted.
     """

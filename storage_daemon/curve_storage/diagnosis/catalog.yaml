@@ -176,7 +176,7 @@ restore_waiting:
 metadata_lost: &metadata
   effect: may_block
   link: metadata service
-  summary: etcd is empty, but the disks belong to an existing cluster.
+  summary: etcd has no pool, but disks of an existing cluster are trying to register.
   remedy: >-
     Leave the disks unchanged, and [restore a backup of the metadata](../how-to/recover-metadata.md#restore-the-metadata)
     with `curve metadata restore`.

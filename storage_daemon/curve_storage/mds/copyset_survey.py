@@ -124,7 +124,7 @@ class CopysetSurveyor:
         context = self._context
         record = context.tables.copysets[group.key]
         is_available = context.monitor.is_available(record, now, allow_handover=True)
-        # `established` means that the initial replicas have been created.
+        # `established` means that the creation of the copyset is over, and it may get data.
         has_started = record.established and not self._is_starting(group.key, now)
         if group.is_local:
             if not is_available or context.is_lost_local(group.key):

@@ -160,7 +160,7 @@ class ClusterHealth:
             )
         if lost := self._get_lost_clusters():
             what = (
-                f"etcd has no data, but disks of cluster {join_truncated(lost)} are trying to register. Do not erase "
+                f"etcd has no pool, but disks of cluster {join_truncated(lost)} are trying to register. Do not erase "
                 "them; restore a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop the "
                 "daemons of those disks"
             )

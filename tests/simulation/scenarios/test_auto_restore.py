@@ -334,7 +334,7 @@ def test_claim_waits_for_its_directory_in_a_file_system_that_is_adopted_later() 
         claim = new.add_claim()
         for filesystem in (FILESYSTEM, "later"):
             new.class_parameters = {"filesystem": filesystem}
-            with pytest.raises(FailedPrecondition, match=f"filesystem_found {found.id}.*{RESTORE_FROM}=none"):
+            with pytest.raises(FailedPrecondition, match=f"file system {found.id}.*{RESTORE_FROM}=none"):
                 await new.create_volume(claim)
         request = metadata_pb2.AdoptRequest(id=found.id, name=found.name, store=found.store, prefix=found.prefix)
         await lifecycle.adopt(admin.connection, request)
@@ -391,7 +391,7 @@ def test_claim_that_is_deleted_during_its_restore_does_not_use_up_the_backup(for
 
 
 @pytest.mark.slow
-def test_claim_that_is_deleted_with_its_release_is_neither_empty_nor_old(former_block: Former) -> None:
+def test_claim_with_a_new_owner_or_a_helm_release_gets_its_backup_again(former_block: Former) -> None:
     def owned_by(uid: str) -> Manifest:
         return {"ownerReferences": [{"kind": "StatefulSet", "uid": uid}]}
 
@@ -505,7 +505,7 @@ def test_annotation_that_comes_after_the_volume_is_not_ignored(former: Former) -
         record["restores"][f"pvc-{claim['metadata']['uid']}"]["is_delivered"] = False
         annotations[RECORD_ANNOTATION] = json.dumps(record)
         claim["metadata"]["annotations"] = {RESTORE_FROM: former.backups[0]}
-        with pytest.raises(Unavailable, match=r"already has another.*Remove the annotation"):
+        with pytest.raises(Unavailable, match=r"from another backup.*Remove the annotation"):
             await new.create_volume(claim)
         claim["metadata"]["annotations"] = {}
         assert await new.provision(claim) == former.contents[-1]

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from curve_storage.client import metadata_backup
-from curve_storage.errors import CurveError, DataLost, Unavailable
+from curve_storage.errors import CurveError, DataLost
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, encode
 from curve_storage.proto import mds_pb2 as pb
@@ -171,8 +171,10 @@ def test_unknown_copyset_whose_surviving_member_has_no_replica_does_not_read_as_
         await asyncio.sleep(10)
         await site.rescue(*lost)
         await site.until("the restore ends", lambda: not site.tables.restore)
+        assert restore_findings.may_miss_data(site.tables)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         await asyncio.sleep(10)
-        with suppress(DataLost, Unavailable):
+        with pytest.raises(DataLost):
             await site.expect({"/v": "abcd"})
 
     run(scenario, disks=4, replicas=3)

@@ -400,15 +400,18 @@ async def test_unknown_disk_stops_mds_only_if_it_belongs_to_this_cluster(pooled:
         await pooled.term.namespace.create_volume("/a", GiB)
 
 
-async def test_survivor_is_not_told_to_erase_itself_after_empty_disks_have_taken_its_id(cluster: Cluster) -> None:
+@pytest.mark.parametrize("taken_id", [1, 2], ids=["in use", "declared lost"])
+async def test_survivor_is_not_told_to_erase_itself_after_an_empty_disk_has_taken_its_id(
+    cluster: Cluster, taken_id: int
+) -> None:
     await cluster.add_disks(2)
     await cluster.term.rescue.declare_lost([2])
     survivor = cluster.disks[0]
     survivor.secret = "from the former cluster"
     survivor.mark = MetadataMark("former", 5, 100)
-    for survivor.id in (1, 2):
-        with pytest.raises(Unauthenticated, match="do not erase"):
-            await survivor.beat()
+    survivor.id = taken_id
+    with pytest.raises(Unauthenticated, match="do not erase"):
+        await survivor.beat()
     assert cluster.words()[1] == ["metadata_lost"]
 
 

@@ -97,7 +97,7 @@ class TopologyService(Service, rpc.TopologyServicer):
         # A new cluster has no data that a rollback to an older release would need, so it can use all features at once.
         if is_first:
             await term.run(term.feature_levels.raise_for_first_pool())
-        await term.pool_creation.wait_for_leaders(pool, min(term.context.config.pool_wait, time_left(context)))
+        await term.pool_creation.wait_until_available(pool, min(term.context.config.pool_wait, time_left(context)))
         return pb.PoolReply(pool=convert.pool(term, pool))
 
     async def DeletePool(self, request: pb.DeletePoolRequest, context: Context[Any, Any]) -> pb.Empty:

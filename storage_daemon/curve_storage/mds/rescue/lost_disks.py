@@ -84,8 +84,8 @@ def _match(context: MdsContext, name: str) -> list[int]:
         raise NotFound(f"no disk or node matches {name!r}", todo="List the disks: curve chunkserver list")
     gone = [each for each in found if each.lost or _is_gone(context, each.id)]
     if name.isdecimal():
-        # A disk that is online can be named only by its ID, and only if one of its copysets has no intact replica left.
-        gone = gone or [each for each in found if _has_ruined_copyset(context, each.id)]
+        # A disk that is online can be named only by its ID, and only if its bad replica has cost a copyset its quorum.
+        gone = gone or [each for each in found if _has_bad_replica_without_quorum(context, each.id)]
     else:
         # A replacement has the same names as the disk that it replaces. Leave it out, even if it is down at the moment.
         replacements = {new.id for each in gone if (new := disks.find_replacement(tables, each)) is not None}
@@ -100,7 +100,7 @@ def _match(context: MdsContext, name: str) -> list[int]:
     return [each.id for each in gone]
 
 
-def _has_ruined_copyset(context: MdsContext, disk: int) -> bool:
+def _has_bad_replica_without_quorum(context: MdsContext, disk: int) -> bool:
     """Return whether a disk has a corrupt or missing replica of a copyset that has too few intact ones for a quorum."""
     tables = context.tables
     now = context.clock.monotonic()

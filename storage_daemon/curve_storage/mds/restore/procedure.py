@@ -152,7 +152,7 @@ class RestoreProcedure:
         because the number of chunkservers is unknown.
 
         Returns:
-            The IDs of the pools in which lost disks could have held all replicas of a copyset.
+            The IDs of the pools in which lost disks could have held every existing replica of a copyset.
         """
         context = self._context
         self.status = "waiting for chunkservers to report"

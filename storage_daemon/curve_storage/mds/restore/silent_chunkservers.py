@@ -63,10 +63,10 @@ def find_awaited(
         lost = {each for each in recently_lost if tables.chunkservers[each].place == pool.place}
         silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
         lacks_copysets = pool.id in latest_shapes and known_copysets[pool.id] < latest_shapes[pool.id].copysets
-        # This many members may have reported without revealing the copyset.
-        empty = (pool.replicas - 1) // 2 if lacks_copysets else 0
-        could_hold_copyset = len(silent) >= pool.replicas - empty and count_zones(tables, silent) >= pool.zones - empty
-        if could_hold_copyset:
+        # A minority of the members may lack a replica, so that their reports do not reveal the copyset.
+        without_replica = (pool.replicas - 1) // 2 if lacks_copysets else 0
+        has_enough_zones = count_zones(tables, silent) >= pool.zones - without_replica
+        if has_enough_zones and len(silent) >= pool.replicas - without_replica:
             awaited[pool.id] = silent
     return awaited
 

@@ -597,7 +597,7 @@ class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         members: The voters in the newest configuration that a leader has reported.
         epoch: The epoch of that configuration.
-        established: Its initial replicas have been created, and it may get data. From then on a missing replica counts
+        established: Its creation is over, and it may get data. From then on a missing replica counts
             as lost, and is never recreated as a voter. See `topology.new_copysets`.
         rescue: Its unfinished rescue. The survivor has taken over once `epoch` has reached that of the rescue.
     """

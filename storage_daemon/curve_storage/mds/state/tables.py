@@ -133,7 +133,7 @@ class Tables:
     members_in: dict[int, Tally[int]] = field(default_factory=dict)
     # Copysets with more or fewer members than their pool's replica count.
     wrong_replica_count: set[CopysetKey] = field(default_factory=set)
-    # Copysets for which not every initial member has reported its replica yet.
+    # New copysets that may not get data yet; see `topology.new_copysets`.
     unestablished: set[CopysetKey] = field(default_factory=set)
     # Copysets with an unfinished rescue.
     rescuing: set[CopysetKey] = field(default_factory=set)

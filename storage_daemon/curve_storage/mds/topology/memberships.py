@@ -10,8 +10,7 @@ committed. Replacing member 3 with member 4 gives these reports, if the record h
     1, 2, 4, not yet committed   8      RUNNING  no
     1, 2, 4, committed           8      DONE     yes
 
-The record also says whether a new copyset is *established*: its replicas exist, and it may get data (see
-`new_copysets`).
+The record also says whether a new copyset is *established*, which means that it may get data (see `new_copysets`).
 
 A *rescue* makes one surviving replica the only voter after disks have been declared lost. It raises the epoch by
 EPOCH_JUMP (1000), and `record.rescue` is set until its volumes have been repaired. Metadata that was restored from an

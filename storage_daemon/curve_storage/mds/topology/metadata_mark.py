@@ -120,7 +120,8 @@ class NewestMarks:
 
     def pool_shapes(self) -> dict[int, PoolShape]:
         """Return the shapes by pool ID. Where the marks differ, that with the most copysets is taken."""
-        return {shape.id: shape for shape in sorted(shape for mark in self._marks for shape in mark.shapes)}
+        shapes = sorted((shape for mark in self._marks for shape in mark.shapes), key=lambda shape: shape.copysets)
+        return {shape.id: shape for shape in shapes}
 
     def retired_ids(self) -> set[int]:
         return {each for mark in self._marks for each in _from_bitmap(mark.retired)}

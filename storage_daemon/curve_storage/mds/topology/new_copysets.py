@@ -7,10 +7,14 @@ leader that lacks acknowledged writes. One stored flag, `CopysetRecord.establish
     no           created as one of the initial voters            no
     yes          lost, and rebuilt by a change of the members    yes
 
+The flag is set when every member has reported its replica. It is also set when a replica has a log entry, and each
+member without a replica is offline, failed or lost.
+
 The flag is never cleared, so only a backup can have an outdated one: the copyset may have got data, and other members,
 after the backup was taken. A restore of the metadata therefore creates no voter, and does not end while a copyset is
-unestablished. If any replica has been used, the copyset becomes established. Otherwise, it is given up once every disk
-of its pool has reported or is lost (see `mds.rescue.survivors`), and a copyset with another ID takes its place.
+unestablished. It sets the flag as soon as any replica has a log entry. If none has, and too few exist to elect a
+leader, it gives the copyset up once every disk of its pool has reported or is lost (see `mds.rescue.survivors`). A
+copyset with another ID then takes its place.
 """
 
 from curve_storage.mds.state.records import CopysetRecord
@@ -34,8 +38,7 @@ def may_establish(tables: Tables, monitor: ClusterMonitor, record: CopysetRecord
         return False
     if tables.restore is not None:
         return True
-    # A member that returns soon still creates its replica, and restores the copyset's redundancy at once. Only one
-    # whose replicas are rebuilt anyway must not keep the copyset from getting data.
+    # Wait for a member that is briefly down, because creating its replica is faster than rebuilding it.
     return all(
         member in tables.lost or disks.has_failed(monitor, member) or monitor.online(member, now) is OnlineState.OFFLINE
         for member in absent

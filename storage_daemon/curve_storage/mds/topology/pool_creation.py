@@ -181,7 +181,7 @@ class PoolCreation:
         nodes = [build_chunkserver_view(context.tables, context.monitor, each, now) for each in ids]
         return as_candidates([node for node in nodes if node.online and not node.draining], replicas, zones)
 
-    async def wait_for_leaders(self, pool: PoolRecord, timeout: float) -> None:
+    async def wait_until_available(self, pool: PoolRecord, timeout: float) -> None:
         """Wait until every copyset of the pool can take data, or until `timeout` seconds have passed."""
         context = self._context
         deadline = context.clock.monotonic() + timeout

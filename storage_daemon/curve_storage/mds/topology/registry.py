@@ -121,14 +121,16 @@ class TopologyRegistry:
     def reject_foreign_disk(self, chunkserver: int, secret: str, *, address: str, mark: MetadataMark) -> None:
         """Raise Unauthenticated if a disk of another cluster has the ID of one of this cluster's chunkservers.
 
-        That happens if etcd is lost, and empty disks found a new cluster before the old ones report. The old disk may
+        That happens if etcd is lost, and empty disks form a new cluster before the old ones report. The old disk may
         have the only copy of its data, so it must be told neither that it is lost, nor to register as a new one.
         """
         tables = self._context.tables
         record = tables.chunkservers.get(chunkserver)
         if record is None or tables.cluster is None or mark.cluster in ("", tables.cluster.cluster_id):
             return
+        # The right secret proves that the disk has registered here, whatever mark it has stored.
         if not hmac.compare_digest(secret.encode(), record.secret.encode()):
+            # This only notes the other cluster, for the health reason `metadata_lost`.
             self._version_guard.check_unknown_disk(address, mark)
             raise Unauthenticated(
                 f"the disk of chunkserver {chunkserver} belongs to cluster {mark.cluster}, and not to this one",

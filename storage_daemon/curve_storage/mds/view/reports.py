@@ -7,7 +7,7 @@ is missing. A silent chunkserver is *unstable* after `unhealthy_after`, and *off
 replicas are rebuilt elsewhere. The *grace period* is the time that a new MDS leader gives the chunkservers to report. A
 replica is *halted* if it has received data from a newer version, and waits for its daemon to be upgraded.
 
-A copyset is *established* once its initial replicas have been created (see `topology.new_copysets`). Before that, it
+A copyset is *established* once the creation of its replicas is over (see `topology.new_copysets`). Before that, it
 gets no data. A *term* in a report is that of Raft. "This term" is the time since this MDS became leader.
 """
 
