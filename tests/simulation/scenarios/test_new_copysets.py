@@ -17,7 +17,14 @@ from curve_storage.replica_server.copysets import _write_damage_marker
 from curve_storage.units import BLOCK_SIZE
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine
-from tests.simulation.scenarios.test_rescue import Rescuer, begin_recreating_pool, is_unused, recreate_pool, run
+from tests.simulation.scenarios.test_rescue import (
+    Rescuer,
+    begin_recreating_pool,
+    is_unused,
+    keep_offline_members,
+    recreate_pool,
+    run,
+)
 
 pytestmark = pytest.mark.timeout(600)
 slow = pytest.mark.slow
@@ -148,11 +155,14 @@ def test_restore_after_two_disks_were_replaced_in_turn_disturbs_nothing() -> Non
 
 
 @slow
-def test_unknown_copyset_whose_surviving_member_has_no_replica_does_not_read_as_zeros() -> None:
+@pytest.mark.parametrize("returns", [True, False])
+def test_unknown_copyset_whose_reporting_member_has_no_replica_does_not_read_as_zeros(returns: bool) -> None:
     async def scenario(site: Rescuer) -> None:
         _, (_, *lost), [absent] = await recreate_pool(site)
         await site.create("/v", "....")
         backup = site.back_up_metadata()
+        await keep_offline_members(site)
+        await site.call(site.mds.schedule.SetScheduler, pb.SetSchedulerRequest(name="copyset", enabled=False))
         # The pool grows by two copysets, and one of their members fails at that moment.
         site.stop(absent)
         members = tuple(sorted(site.ids[each] for each in (absent, *lost)))
@@ -169,6 +179,12 @@ def test_unknown_copyset_whose_surviving_member_has_no_replica_does_not_read_as_
         await load(site, backup)
         site.start(absent)
         await asyncio.sleep(10)
+        assert "may hold copysets that were added" in site.world.term().restore.status
+        if returns:
+            site.start(*lost)
+            await site.until("the restore ends", lambda: not site.tables.restore)
+            await site.expect({"/v": "abcd"})
+            return
         await site.rescue(*lost)
         await site.until("the restore ends", lambda: not site.tables.restore)
         assert restore_findings.may_miss_data(site.tables)

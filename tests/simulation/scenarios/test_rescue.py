@@ -840,6 +840,11 @@ def is_unused(site: Rescuer, machine: StorageMachine) -> bool:
     return not site.tables.copysets_of.get(site.ids[machine])
 
 
+async def keep_offline_members(site: Rescuer) -> None:
+    """Turn off the scheduler that replaces the members of a copyset that are offline."""
+    await site.call(site.mds.schedule.SetScheduler, pb.SetSchedulerRequest(name="recover", enabled=False))
+
+
 async def begin_recreating_pool(site: Rescuer) -> asyncio.Task[pb.PoolReply]:
     """Replace the pool by one with a single copyset, and return the running call as soon as the pool is stored."""
     await site.call(site.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
@@ -1059,14 +1064,15 @@ def test_restore_gives_a_member_that_has_never_started_no_quorum_with_a_former_o
     returns: bool, backup_has_volume: bool
 ) -> None:
     async def scenario(site: Rescuer) -> None:
+        await keep_offline_members(site)
         backup, (absent, former, member), [new] = await recreate_pool_partly(site, created=2)
         site.start(new)
-        await site.create("/v", "abcd")
-        if backup_has_volume:
-            backup = site.back_up_metadata()
         drain = pb.SetChunkServerStateRequest(chunkserver_id=site.ids[former], admin=pb.ADMIN_STATE_PENDING)
         await site.call(site.mds.topology.SetChunkServerState, drain)
         await site.until("its replica is removed", lambda: not site.statuses(former))
+        await site.create("/v", "abcd")
+        if backup_has_volume:
+            backup = site.back_up_metadata()
         assert not is_unused(site, absent)
         await site.lose(member, new)
         await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
@@ -1080,29 +1086,6 @@ def test_restore_gives_a_member_that_has_never_started_no_quorum_with_a_former_o
         await site.until("the restore ends", lambda: not site.tables.restore)
         await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         await asyncio.sleep(5)
-        await site.expect({"/v": "abcd"})
-
-    run(scenario, disks=4, replicas=3)
-
-
-@slow
-@pytest.mark.parametrize("returns", [True, False])
-def test_restore_waits_for_the_holders_of_an_unknown_copyset_whose_third_member_has_no_replica(returns: bool) -> None:
-    async def scenario(site: Rescuer) -> None:
-        backup, (absent, *holders), others = await recreate_pool_partly(site, created=2)
-        backup = {key: value for key, value in backup.items() if "copyset/" not in key}
-        await site.create("/v", "abcd")
-        await site.lose(*holders)
-        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        site.start(absent, *others)
-        await asyncio.sleep(15)
-        assert site.tables.restore
-        if not returns:
-            await site.rescue(*holders)
-            await expect_reported_loss(site, backup_has_volume=False)
-            return
-        site.start(*holders)
-        await site.until("the restore ends", lambda: not site.tables.restore)
         await site.expect({"/v": "abcd"})
 
     run(scenario, disks=4, replicas=3)
