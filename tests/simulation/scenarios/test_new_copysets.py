@@ -11,10 +11,12 @@ from curve_storage.client import metadata_backup
 from curve_storage.errors import CurveError, DataLost
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, encode
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import metadata_pb2
 from curve_storage.replica_server.copysets import _write_damage_marker
 from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire.messages import group_id
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.scenarios.test_rescue import (
@@ -30,16 +32,29 @@ pytestmark = pytest.mark.timeout(600)
 slow = pytest.mark.slow
 
 
-async def damage(machine: StorageMachine) -> None:
-    """Make all replicas of a disk corrupt from its next start on."""
+async def damage(machine: StorageMachine, *keys: CopysetKey) -> None:
+    """Make these replicas of a disk, or all of them, corrupt from its next start on."""
     copysets = machine.server.copysets
-    for group in copysets.by_group:
+    for group in [group_id(*key) for key in keys] or copysets.by_group:
         machine.process.loop.later(0, partial(_write_damage_marker, copysets.path(group), "a bit has flipped"))
     await asyncio.sleep(1)
 
 
 async def load(site: Rescuer, backup: dict[str, bytes]) -> None:
     await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+
+
+async def grow_pool(site: Rescuer, machines: list[StorageMachine]) -> list[CopysetKey]:
+    """Add two copysets on these disks, as the growth of a pool does, and wait until they can take data."""
+    pool = site.tables.pool_named("default").id
+    members = tuple(sorted(site.ids[each] for each in machines))
+    records = [CopysetRecord(pool=pool, id=number, members=members) for number in (8, 9)]
+    term = site.world.term()
+    loop = next(each for each in site.world.mds if each.daemon._term is term).process.loop
+    loop.later(0, lambda: loop.create_task(term.context.state.commit(*records)))
+    await asyncio.sleep(2)
+    await site.until("they can take data", lambda: not site.tables.unestablished)
+    return [(pool, each.id) for each in records]
 
 
 async def replace_one_disk(site: Rescuer) -> None:
@@ -136,8 +151,132 @@ def test_restore_takes_no_members_from_a_damaged_replica() -> None:
 def test_restore_of_a_copyset_that_no_disk_has_created_disturbs_nothing() -> None:
     async def scenario(site: Rescuer) -> None:
         await site.create("/v", "a...")
-        new = CopysetRecord(pool=site.tables.pool_named("default").id, id=3, members=tuple(sorted(site.ids.values())))
+        # An old loss cannot have taken the copyset's data.
+        await replace_one_disk(site)
+        members = tuple(sorted(site.ids[each] for each in site.disks))
+        new = CopysetRecord(pool=site.tables.pool_named("default").id, id=3, members=members)
         await check_restore_disturbs_nothing(site, site.back_up_metadata() | {new.key: encode(new)})
+
+    run(scenario, disks=4, replicas=3)
+
+
+async def restore_with_late_disks(
+    site: Rescuer, backup: dict[str, bytes], first: StorageMachine, late: list[StorageMachine]
+) -> None:
+    """Restore a backup while only the disk `first` runs, and start the others 10 seconds later."""
+    site.stop(*late)
+    await load(site, backup)
+    site.start(first)
+    await asyncio.sleep(10)
+    site.start(*late)
+    await site.until("the restore ends", lambda: not site.tables.restore)
+
+
+def test_restore_finds_a_copyset_that_is_first_reported_during_the_inventory() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "....")
+        await asyncio.sleep(3)
+        backup = site.back_up_metadata()
+        absent, *others = site.disks
+        site.stop(absent)
+        new = await grow_pool(site, site.disks)
+        await site.write("/v", "abcd")
+        assert any(map(site.tables.chunks_in.get, new))
+        await restore_with_late_disks(site, backup, absent, others)
+        await site.expect({"/v": "abcd"})
+
+    run(scenario)
+
+
+@slow
+@pytest.mark.parametrize(("pool", "replicas"), [("two", 2), ("local@cs4", 1)])
+def test_restore_finds_a_pool_that_is_first_reported_during_the_inventory(pool: str, replicas: int) -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await asyncio.sleep(3)
+        backup = site.back_up_metadata()
+        absent, *others = site.disks
+        site.stop(absent)
+        added = [StorageMachine(site.world, 4 + number, pool=pool) for number in range(replicas)]
+        site.world.chunkservers += added
+        site.start(*added)
+        await site.until("they serve", lambda: all(each.serving for each in added))
+        await asyncio.sleep(3)
+        await site.call(site.mds.topology.CreatePool, pb.CreatePoolRequest(name=pool, replicas=replicas, copysets=1))
+        await site.create("/w", "wxyz", pool=pool)
+        await asyncio.sleep(5)
+        await restore_with_late_disks(site, backup, absent, [*others, *added])
+        await site.expect({"/v": "abcd", "/w": "wxyz"})
+
+    run(scenario)
+
+
+@slow
+def test_restore_gives_up_an_unknown_copyset_of_which_only_a_corrupt_replica_is_left() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        backup = site.back_up_metadata()
+        ruined, _ = await grow_pool(site, site.disks)
+        survivor, *lost = site.disks
+        await damage(survivor, ruined)
+        await site.lose(*site.disks)
+        await load(site, backup)
+        site.start(survivor)
+        await asyncio.sleep(10)
+        await site.rescue(*lost)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        assert site.tables.lost_copysets.keys() == {ruined}
+        assert restore_findings.may_miss_data(site.tables)
+
+    run(scenario)
+
+
+async def form_new_cluster(site: Rescuer, *, with_pool: bool = False) -> StorageMachine:
+    """Lose etcd and two disks, and let empty disks register before the survivor reaches the MDS. Return the survivor."""
+    survivor, *others = sorted(site.disks, key=site.ids.__getitem__)
+    site.cut([survivor], site.world.mds)
+    site.stop(*others, *site.world.mds)
+    etcd = site.world.etcd
+    site.world.kill(etcd.process, power=False)
+    etcd.restore((1, {}, {}))
+    site.start(etcd, *site.world.mds)
+    site.replace(*others)
+    await asyncio.sleep(15)
+    assert len(site.tables.chunkservers) == 2
+    if with_pool:
+        # The new cluster uses the same groups and terms again.
+        site._leaders.clear()
+        await site.call(site.mds.topology.CreatePool, pb.CreatePoolRequest(name="default", replicas=2, copysets=1))
+    site.cut([], [])
+    await asyncio.sleep(15)
+    return survivor
+
+
+@slow
+@pytest.mark.parametrize("has_configured_id", [False, True])
+def test_survivor_of_a_lost_cluster_is_not_advised_to_erase_itself(has_configured_id: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await asyncio.sleep(3)
+        if has_configured_id:
+            site.world.mds_settings = {"cluster_id": site.tables.cluster.cluster_id}
+        survivor = await form_new_cluster(site)
+        assert "do not erase" in survivor.server.daemon.heartbeat.problem.lower()
+        assert site.reasons().keys() == {"metadata_outdated" if has_configured_id else "metadata_lost"}
+
+    run(scenario)
+
+
+@slow
+def test_backup_can_replace_an_empty_cluster_that_was_formed_by_mistake() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await asyncio.sleep(3)
+        backup = site.back_up_metadata()
+        cluster_id = site.tables.cluster.cluster_id
+        await form_new_cluster(site, with_pool=True)
+        await load(site, backup)
+        await site.until("the backup is loaded", lambda: site.tables.cluster.cluster_id == cluster_id)
 
     run(scenario)
 
@@ -165,16 +304,9 @@ def test_unknown_copyset_whose_reporting_member_has_no_replica_does_not_read_as_
         await site.call(site.mds.schedule.SetScheduler, pb.SetSchedulerRequest(name="copyset", enabled=False))
         # The pool grows by two copysets, and one of their members fails at that moment.
         site.stop(absent)
-        members = tuple(sorted(site.ids[each] for each in (absent, *lost)))
-        pool = site.tables.pool_named("default").id
-        new = [CopysetRecord(pool=pool, id=number, members=members) for number in (2, 3)]
-        term = site.world.term()
-        loop = next(each for each in site.world.mds if each.daemon._term is term).process.loop
-        loop.later(0, lambda: loop.create_task(term.context.state.commit(*new)))
-        await asyncio.sleep(2)
-        await site.until("they can take data", lambda: not site.tables.unestablished)
+        new = await grow_pool(site, [absent, *lost])
         await site.write("/v", "abcd")
-        assert any(site.tables.chunks_in.get((pool, each.id)) for each in new)
+        assert any(map(site.tables.chunks_in.get, new))
         await site.lose(*lost)
         await load(site, backup)
         site.start(absent)

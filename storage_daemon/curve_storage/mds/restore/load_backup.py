@@ -124,7 +124,13 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
     # If the backup of the wrong cluster was loaded, the disks do not report the ID in etcd. Believe them, so that a
     # second restore can correct that.
     has_wrong_backup = tables.restore is not None and tables.cluster.cluster_id not in disks
-    cluster_ids = disks if is_blank or has_wrong_backup else {tables.cluster.cluster_id}
+    # Empty disks may have formed a new cluster after the loss of etcd, and that may have got a pool.
+    has_no_data = not tables.filesystems and all(each.directory for each in tables.entries.values())
+    cluster_ids = (
+        disks
+        if is_blank or has_wrong_backup or (force and has_no_data and backup in disks)
+        else {tables.cluster.cluster_id}
+    )
     if context.config.cluster_id:
         cluster_ids = {context.config.cluster_id}
     if cluster_ids and backup not in cluster_ids:

@@ -16,6 +16,7 @@ The leader of copyset (2, 1) now reports it, which has these results:
 - Pool 1 is renamed to "deleted-1". The administrator deletes it after accepting the restore.
 """
 
+import dataclasses
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
@@ -25,6 +26,7 @@ from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecor
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.memberships import find_forgotten_rescue
 from curve_storage.mds.topology.metadata_mark import PoolShape
+from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.operations import LeaderReport
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, ReplicaReport
 from curve_storage.model.pool_names import is_local_pool, local_pool_name, split_pool_name
@@ -91,11 +93,24 @@ def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -
         return monitor.leaders[key]
     reports = (monitor.servers[holder].replicas[key] for holder in sorted(monitor.holders[key]))
     newest = max(reports, key=lambda report: report.epoch)
-    # The report of a damaged replica has no members.
     if not newest.voters:
-        return None
+        return _assume_membership(tables, monitor, key, damaged=newest)
     # Any lost disk counts, because the replica may have missed the change that made that disk a voter.
     return newest if tables.lost or monitor.is_unused(key) else None
+
+
+def _assume_membership(
+    tables: Tables, monitor: ClusterMonitor, key: CopysetKey, *, damaged: ReplicaReport
+) -> ReplicaReport | None:
+    """Return members for a copyset whose reported replicas are all damaged, and therefore name none.
+
+    The result is None while a silent disk may have an intact replica. Otherwise the copyset needs a record only in
+    order to be given up. If a disk is lost, it becomes a member, so that its declaration permits that.
+    """
+    in_use = {each.id for each in tables.chunkservers.values() if each.admin != RETIRED}
+    if (in_use | monitor.used_before_restore) - tables.lost - find_reported(monitor):
+        return None
+    return dataclasses.replace(damaged, voters=(*monitor.holders[key], *sorted(tables.lost)[:1]))
 
 
 def find_reported(monitor: ClusterMonitor) -> set[int]:

@@ -110,15 +110,23 @@ class RestoreProcedure:
 
     async def run_once(self) -> None:
         """Run all steps of the restore."""
-        tables = self._context.tables
+        await self._await_chunkservers()
         while True:
-            silent_pools = await self._await_chunkservers()
-            lost = set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)
+            topology = self._summarize_topology()
             self._inventory = await inventory.take_in_passes(self._ask_copysets)
-            # A further loss changes which disks to wait for, and which replies and records can be trusted.
-            if lost == (set(tables.lost), set(tables.lost_copysets), set(tables.deleted_pools)):
+            # The inventory may have waited for disks, which can report further copysets and remember further disks.
+            silent_pools = await self._await_chunkservers()
+            if topology == self._summarize_topology():
                 break
         await self._apply_inventory(silent_pools)
+
+    def _summarize_topology(self) -> tuple[frozenset[object], ...]:
+        """Return a value that changes whenever the inventory must be taken again.
+
+        It lacks the copysets that are recorded later. A further loss changes which of its replies can be trusted.
+        """
+        tables = self._context.tables
+        return tuple(map(frozenset, (tables.copysets, tables.lost, tables.lost_copysets, tables.deleted_pools)))
 
     async def _apply_inventory(self, silent_pools: set[int]) -> None:
         """Store the records that follow from the inventory, and end the restore.
@@ -232,7 +240,8 @@ class RestoreProcedure:
 
         `rescuing` has the copysets that were being rescued when `_apply_inventory` began. Raises Unavailable if another
         rescue has begun since. Its survivor may have taken over already, so the restore must run again and mark the
-        survivor's data as rescued before any client is served.
+        survivor's data as rescued before any client is served. It must also run again for a copyset that has been
+        reported since the inventory.
         """
         context = self._context
         tables = self._context.tables
@@ -254,6 +263,8 @@ class RestoreProcedure:
             if begun := sorted(tables.rescuing - rescuing):
                 raise Unavailable(f"cannot end the restore yet: a rescue of copysets {list_copysets(begun)} has begun")
             # The finding `data_missing` now covers whatever these lost copysets may have held.
+            if late := pools.unrecorded(tables, context.monitor):
+                raise Unavailable(f"cannot end the restore yet: copysets {list_copysets(late)} have just been reported")
             reported = [each for each in tables.lost_copysets.values() if each.has_unknown_contents]
             await context.state.commit_in_batches([replace(each, has_unknown_contents=False) for each in reported])
             await self._end()

@@ -144,7 +144,9 @@ class HeartbeatHandler:
             level=context.tables.level,
             reserve=self._meter.reserve,
         )
-        reply.orders = self._orders.plan(chunkserver, now) + self._rescue.orders_for(chunkserver)
+        # The reply has a mark only once the metadata has been confirmed.
+        reply.orders = self._orders.plan(chunkserver, now, is_confirmed=reply.mark != NO_MARK)
+        reply.orders += self._rescue.orders_for(chunkserver)
         self._add_addresses(chunkserver, reply, full=full)
         return reply
 

@@ -22,10 +22,11 @@ from curve_storage.mds.state.tables import CopysetKey
 async def give_up(context: MdsContext, keys: Iterable[CopysetKey]) -> None:
     """Record that these copysets are permanently lost. The caller must hold the topology lock."""
     tables = context.tables
+    has_recent_loss = any(not tables.chunkservers[each].is_loss_handled for each in tables.lost)
 
     def has_unknown_contents(key: CopysetKey) -> bool:
         # An unestablished copyset got no data before the backup. Later data would be on some disk, unless that is lost.
-        return tables.restore is not None and (tables.copysets[key].established or bool(tables.lost))
+        return tables.restore is not None and (tables.copysets[key].established or has_recent_loss)
 
     async for batch in batches(sorted(keys), MAX_CHANGES // 2):
         lost = [

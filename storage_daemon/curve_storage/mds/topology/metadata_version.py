@@ -167,6 +167,18 @@ class MetadataVersionGuard:
         self._refuse(f"the disk of the chunkserver at {address} belongs to this cluster, but is not in the metadata")
         self._context.state.check()
 
+    def is_from_other_history(self, mark: MetadataMark) -> bool:
+        """Return whether a mark is of another cluster, or of metadata that etcd has lost and nobody is restoring."""
+        tables = self._context.tables
+        if tables.cluster is None or not mark.cluster:
+            return False
+        if mark.cluster != tables.cluster.cluster_id:
+            return True
+        newest = tables.counters.get(STAMP, 0)
+        return tables.restore is None and is_from_lost_history(
+            tables.cluster.terms, newest, mark, tables.cluster.settled
+        )
+
     def predates_restore(self, mark: MetadataMark) -> bool:
         """Return whether the metadata version on a chunkserver's disk predates a running or finished restore."""
         tables = self._context.tables

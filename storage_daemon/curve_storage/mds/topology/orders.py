@@ -87,17 +87,20 @@ class OrderPlanner:
         self._context = context
         self._wake_schedulers = wake_schedulers
 
-    def plan(self, chunkserver: int, now: float) -> list[Order]:
-        """Return the orders for a chunkserver, and finish the operations that its report shows to be over."""
+    def plan(self, chunkserver: int, now: float, *, is_confirmed: bool) -> list[Order]:
+        """Return the orders for a chunkserver, and finish the operations that its report shows to be over.
+
+        `is_confirmed` says that enough disks have shown the metadata to be up to date. No voter is created before that.
+        """
         orders: list[Order] = []
         # Until the chunkserver has listed all its replicas once, one that seems to be missing may exist.
         if self._context.monitor.servers[chunkserver].has_full_report:
-            orders += self._reconcile_replicas(chunkserver)
+            orders += self._reconcile_replicas(chunkserver, is_confirmed=is_confirmed)
             orders += self._create_joining_replicas(chunkserver)
         orders += self._advance_operations(chunkserver, now)
         return orders
 
-    def _reconcile_replicas(self, chunkserver: int) -> Iterator[Order]:
+    def _reconcile_replicas(self, chunkserver: int, *, is_confirmed: bool) -> Iterator[Order]:
         """Yield the orders to create the replicas of new copysets, and to delete obsolete replicas."""
         context = self._context
         state = context.monitor.servers[chunkserver]
@@ -110,7 +113,7 @@ class OrderPlanner:
         for key in sorted(assigned - reported.keys()):
             record = context.tables.copysets[key]
             # Only a new copyset gets empty voters, and never during a restore of the metadata.
-            if new_copysets.may_create_voters(context.tables, record):
+            if is_confirmed and new_copysets.may_create_voters(context.tables, record):
                 yield Order(OrderKind.CREATE, key, record.epoch, members=record.members)
         for key in reported.keys() - assigned:
             pool_id, _ = key

@@ -46,7 +46,7 @@ from curve_storage.untrusted import shell_word
 
 _FOREIGN_DISK_REMEDY = (
     "The disk belongs to another cluster; use it there. If this cluster has lost its etcd data instead, do not erase "
-    "the disk, and restore a metadata backup"
+    "the disk, and restore a metadata backup. Erase it only if it was added, empty, after that loss"
 )
 
 
@@ -119,18 +119,17 @@ class TopologyRegistry:
         return record
 
     def reject_foreign_disk(self, chunkserver: int, secret: str, *, address: str, mark: MetadataMark) -> None:
-        """Raise Unauthenticated if a disk of another cluster has the ID of one of this cluster's chunkservers.
+        """Raise an error if a disk from other metadata has the ID of one of the chunkservers in the present metadata.
 
         That happens if etcd is lost, and empty disks form a new cluster before the old ones report. The old disk may
         have the only copy of its data, so it must be told neither that it is lost, nor to register as a new one.
         """
-        tables = self._context.tables
-        record = tables.chunkservers.get(chunkserver)
-        if record is None or tables.cluster is None or mark.cluster in ("", tables.cluster.cluster_id):
-            return
+        record = self._context.tables.chunkservers.get(chunkserver)
         # The right secret proves that the disk has registered here, whatever mark it has stored.
-        if not hmac.compare_digest(secret.encode(), record.secret.encode()):
-            # This only notes the other cluster, for the health reason `metadata_lost`.
+        if record is None or hmac.compare_digest(secret.encode(), record.secret.encode()):
+            return
+        if self._version_guard.is_from_other_history(mark):
+            # This notes another cluster for `metadata_lost`. If both have the same configured ID, it stops the MDS.
             self._version_guard.check_unknown_disk(address, mark)
             raise Unauthenticated(
                 f"the disk of chunkserver {chunkserver} belongs to cluster {mark.cluster}, and not to this one",
