@@ -139,6 +139,7 @@ class Filesystem(_message.Message):
     IS_ROTATING_KEY_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     RESCUED_MS_FIELD_NUMBER: _builtins.int
+    ENDED_MOUNTS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     status: Global___FilesystemStatus.ValueType
@@ -172,6 +173,10 @@ class Filesystem(_message.Message):
     def pending_partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]:
         """Reserved, but perhaps not formatted yet. They hold no files."""
 
+    @_builtins.property
+    def ended_mounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The mounts that this rescue has ended. Only Get and List set them."""
+
     def __init__(
         self,
         *,
@@ -191,10 +196,11 @@ class Filesystem(_message.Message):
         is_rotating_key: _builtins.bool = ...,
         history: _builtins.int = ...,
         rescued_ms: _builtins.int = ...,
+        ended_mounts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "history", b"history", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "rescued_ms", b"rescued_ms", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "ended_mounts", b"ended_mounts", "history", b"history", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "rescued_ms", b"rescued_ms", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -122,6 +122,7 @@ class FileNode:
 
     def __init__(self, world: FilesWorld, name: str, work: Callable[[FileNode], Coroutine[Any, Any, None]]) -> None:
         self.world = world
+        self.may_be_fenced = False
         self.process = Process(world, name, self._serve)
         self.programs = Process(world, f"{name}-programs", self._run)
         self.disk = Disk(self.process)
@@ -243,7 +244,7 @@ class FileNode:
             negotiated(self._facts)
 
         def fenced(error: CurveError) -> None:
-            if not ended.is_set():
+            if not ended.is_set() and not self.may_be_fenced:
                 self.world.fail(f"{process.name} is fenced by nobody: {error}")
 
         mount.attach_session(session, fenced)

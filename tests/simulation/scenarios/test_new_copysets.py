@@ -232,7 +232,7 @@ def test_restore_gives_up_an_unknown_copyset_of_which_only_a_corrupt_replica_is_
 
 
 async def form_new_cluster(site: Rescuer, *, with_pool: bool = False) -> StorageMachine:
-    """Lose etcd and two disks, and let empty disks register before the survivor reaches the MDS. Return the survivor."""
+    """Lose etcd and two disks, let empty disks register before the third reaches the MDS, and return that one."""
     survivor, *others = sorted(site.disks, key=site.ids.__getitem__)
     site.cut([survivor], site.world.mds)
     site.stop(*others, *site.world.mds)

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import os
 import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -26,6 +27,7 @@ from curve_storage.errors import Corruption, DataLost, FailedPrecondition, Fence
 from curve_storage.fs.admin import eviction, fsck, lifecycle, partitions, quotas, snapshot_list, stores
 from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.retained import filesystem_identity
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.maintenance import trash as file_trash
@@ -64,7 +66,7 @@ from tests.simulation.fs.object_servers import SERVICE, ObjectServers, retry
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.store import Store
 from tests.simulation.fs.workers import WorkerMachine
-from tests.simulation.fs.world import FILESYSTEM, FilesWorld, MetaMachine
+from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from tests.simulation.runtime.disk import Disk
 from tests.simulation.runtime.patches import simulated
 
@@ -2060,3 +2062,70 @@ CHECKS = {
     "return": test_lost_disks_that_return_together_stop_without_an_mds,
 }
 """The tests that must detect the mutations of `mutations.rescue`, by focus."""
+
+
+@slow
+def test_mount_that_was_cut_off_commits_no_lost_object_after_the_check_of_a_rescued_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A flush has stored the first of its two objects when the disks fail, and the survivor has missed that object."""
+    events: list[str] = []
+    put = SliceStore._put
+
+    async def wait_for(event: str) -> None:
+        while event not in events:
+            await asyncio.sleep(0.1)
+
+    async def delay_second_put(store: SliceStore, *arguments: Any) -> None:
+        if "uploading" in events:
+            await wait_for("disks lost")
+        events.append("uploading")
+        await put(store, *arguments)
+        events.append("uploaded")
+
+    async def write_and_sync(node: FileNode) -> None:
+        _, handle = await node.kernel.create(ROOT_INO, b"wal", 1, os.O_RDWR)
+        await node.kernel.sync(handle)
+        await wait_for("survivor down")
+        for offset in (0, 1024 * KiB):
+            await node.kernel.write(handle, offset, b"a" * 64 * KiB)
+        try:
+            await node.kernel.sync(handle)
+        except OSError:
+            events.append("fsync failed")
+        events.append("fsync returned")
+
+    async def scenario(site: Rescuer) -> None:
+        world = site.world
+        pool = pb.CreatePoolRequest(name="fs_meta", kind=pb.POOL_KIND_META, replicas=3, copysets=1)
+        await retry_until_ready(lambda: site.mds.topology.CreatePool(pool, timeout=10))
+        volume = pb.CreateVolumeRequest(path="/store", size=GiB, labels={VOLUME_LABEL: FILESYSTEM})
+        await site.call(site.mds.namespace.CreateVolume, volume)
+        servers = world.object_servers.machines.values()
+        for process in servers:
+            world.scheduler.later(0, process.start)
+        await retry(lambda: lifecycle.create(site.connection, FILESYSTEM, store=f"curve://{SERVICE}", options={}))
+        node = FileNode(world, "node", write_and_sync)
+        node.may_be_fenced = True
+        world.scheduler.later(0, node.boot)
+        await asyncio.sleep(5)
+
+        async def upload_and_cut_off() -> None:
+            events.append("survivor down")
+            await wait_for("uploaded")
+            others = [each.name for each in (*world.processes(), *servers)]
+            world.network.set_cut({link for each in others for link in (("node", each), (each, "node"))})
+            events.append("disks lost")
+
+        await site.rescue_after(upload_and_cut_off)
+        Disk(site.process)
+        assert not (await retry(lambda: fsck.run(site.connection, FILESYSTEM, read_data=True))).problems
+        # The node reaches the servers again, but not the MDS, which would tell it that its mount has ended.
+        world.network.set_cut(
+            {link for each in world.mds for link in (("node", each.process.name), (each.process.name, "node"))}
+        )
+        await site.until("fsync returns", lambda: "fsync returned" in events)
+        assert "fsync failed" in events
+
+    monkeypatch.setattr(SliceStore, "_put", delay_second_put)
+    run(scenario, intact_metaservers=3, object_servers=True)

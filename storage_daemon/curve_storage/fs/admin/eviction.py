@@ -48,12 +48,7 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
     Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
     """
     async with admin_access(cluster, name) as (_, metadata):
-
-        async def evict_from(partition_ino: int) -> None:
-            with suppress(DataLost):
-                await metadata.execute(partition_ino, EvictSession(mount))
-
-        await gather_all([evict_from(each) for each in metadata.partition_inos])
+        await evict_session(metadata, mount)
     failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
     await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
     if failure:
@@ -63,6 +58,16 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
             todo="The mount can access the objects until its token expires (token_ttl). If its node is "
             "compromised, disconnect the node from the network",
         )
+
+
+async def evict_session(metadata: RemoteMetadataClient, mount: int) -> None:
+    """Make every partition that still exists refuse a mount. `metadata` must be an administrator's client."""
+
+    async def evict_from(partition_ino: int) -> None:
+        with suppress(DataLost):
+            await metadata.execute(partition_ino, EvictSession(mount))
+
+    await gather_all([evict_from(each) for each in metadata.partition_inos])
 
 
 def _on_servers(filesystem: pb.Filesystem) -> list[int]:

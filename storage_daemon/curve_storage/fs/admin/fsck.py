@@ -27,7 +27,7 @@ from typing import Final
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, NotFound, Unavailable
-from curve_storage.fs.admin import dump, quotas, referrals
+from curve_storage.fs.admin import dump, eviction, quotas, referrals
 from curve_storage.fs.admin.lifecycle import admin_access, has_objects_without_marker
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import StoreSet
@@ -42,6 +42,7 @@ from curve_storage.fs.protocol.requests.slices import GetSlices
 from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.fs.protocol.requests.stores import GetStores
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, list_pages
+from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.untrusted import shell_word
 
 MAX_FINDINGS: Final = 1000
@@ -88,6 +89,10 @@ class FsckReport:
 async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckReport:
     """Check a file system. With `read_data`, also read every object and verify its checksums. Raises CurveError."""
     async with admin_access(cluster, name, with_key=True) as (grant, metadata):
+        # A mount that a rescue has ended may be cut off, and still have a valid token. It must not commit objects that
+        # the rescue has lost after this check has found nothing.
+        for mount in (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).ended_mounts:
+            await eviction.evict_session(metadata, mount)
         return await check_filesystem(metadata, grant.stores(cluster), read_data=read_data)
 
 

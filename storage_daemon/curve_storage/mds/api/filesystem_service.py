@@ -42,6 +42,8 @@ def _describe(term: LeaderTerm, record: FilesystemRecord) -> pb.Filesystem:
     for volume in (tables.entries[each] for each in tables.rescued_volumes):
         if tables.has_usable_data(volume) and record.name in find_store_users(tables.filesystems.values(), volume):
             described.rescued_ms = max(described.rescued_ms, volume.rescued_ms)
+    if described.rescued_ms:
+        described.ended_mounts.extend(record.ended_mounts)
     return described
 
 

@@ -1,4 +1,4 @@
-"""End the mounts of the file systems that have a partition in a copyset that is being rescued.
+"""End the mounts of the file systems that have a partition or objects in a copyset that is being rescued.
 
 In a *rescue*, a copyset that has lost its quorum continues from one replica, the *survivor*. That may lack acknowledged
 commands, so no mount may continue with its caches, leases and locks. `rescue.procedure` calls these methods:
@@ -39,8 +39,8 @@ class FilesystemRescue:
     async def fence(self, copysets: Set[CopysetKey]) -> None:
         """Remove the mounts of the file systems in these copysets, and mark the file systems as rescued.
 
-        A file system whose metadata is not affected, but whose object store is on a volume that is being rescued, keeps
-        its mounts and only gets a new `history`.
+        That includes a file system whose metadata is intact, but whose object store is on a volume that is being
+        rescued. Its mounts would otherwise commit files whose objects they uploaded before the rescue lost them.
         """
         context = self._context
         pools = {pool for pool, _ in copysets}
@@ -50,9 +50,7 @@ class FilesystemRescue:
                 # After a restore of the metadata, the record may lack a partition in these copysets. The restore
                 # therefore marks all file systems of the pool, and those are fenced too.
                 is_marked = record.rescued_ms and any(pool in pools for pool, _ in record.partitions)
-                if not is_marked and copysets.isdisjoint(record.partitions):
-                    if record.name in store_users:
-                        await context.state.commit(replace(record, history=context.rng.getrandbits(63)))
+                if not is_marked and copysets.isdisjoint(record.partitions) and record.name not in store_users:
                     continue
                 mounts = self._registry.mounts(record.id)
                 # The IDs are stored first, because the order to the survivor needs them even after a crash.
