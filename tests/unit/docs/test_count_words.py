@@ -10,3 +10,7 @@ def test_markup_is_not_counted() -> None:
 
 def test_generated_page_is_not_counted() -> None:
     assert count_words((ROOT / "docs" / "reference" / "cli.md").read_text()) == 0
+
+
+def test_generated_section_is_not_counted() -> None:
+    assert count_words("Before\n<!-- Begin generated table -->\n| 1 | 2 |\n<!-- End generated -->\nafter") == 2
