@@ -49,9 +49,9 @@ check: setup ## Check formatting, lint, types and import layers
 docs: setup ## Regenerate the reference pages, runbooks and alert rules
 	python docs/generate.py
 	python -m tests.simulation.mutations
-	python -m bench.harness.chart
+	python -m bench.peers.publish
 
-bench: setup ## List the benchmarks; NAME=block runs one, with ARGS="..."
+bench: setup ## List the benchmarks; NAME=peers runs one, with ARGS="..."
 	@python -m bench $(NAME) $(ARGS)
 
 help: ## Show this list

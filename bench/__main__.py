@@ -29,15 +29,8 @@ class Benchmark:
 
 
 BENCHMARKS = {
+    "peers": Benchmark("bench.peers", "The published results, beside Ceph and GlusterFS (installs them)", _PACKAGED),
     "block": Benchmark("bench.block", "Volumes, beside the raw disk and minimal replication", _PACKAGED),
-    "peers": Benchmark("bench.peers", "Volumes, beside Ceph and GlusterFS (installs them)", _ALL),
-    "databases": Benchmark("bench.block.databases", "PostgreSQL and MariaDB on Curve, Ceph RBD and GlusterFS", _ALL),
-    "side-by-side": Benchmark(
-        "bench.side_by_side",
-        "Shared files, beside CephFS, GlusterFS and SeaweedFS",
-        _PACKAGED,
-        ("--jobs", "files", "--systems", "curve,cephfs,gluster,seaweedfs"),
-    ),
     "goals": Benchmark(
         "bench.side_by_side",
         "Volumes and files, beside an earlier commit and their goals",

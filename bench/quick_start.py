@@ -26,7 +26,7 @@ from rich.table import Table
 
 from bench.harness import output
 from bench.harness.commits import checkouts, resolve
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from testkit.testcluster.cluster import KubeCluster
 from testkit.testcluster.paths import ClusterPaths
 from testkit.testcluster.progress import Progress

@@ -1,11 +1,11 @@
-"""Run the same workloads on several systems, and compare Curve with its goals (`make bench NAME=goals`).
+"""Compare builds and configurations of Curve with each other and with its goals (`make bench NAME=goals`).
 
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated
 volume. `baseline` is an earlier commit in the same configuration. `curve-cleartext` has the TLS mode AuthenticateOnly,
 and runs only jobs with large requests. `curve-multicore` has four processes for each disk, and runs only the jobs
 that have a goal for the busiest thread. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file data
-on an S3 server. These two and the other systems run only the file jobs.
+on an S3 server. These two run only the file jobs.
 
 The file jobs and the volume jobs run one after the other on separate clusters, which halves the disk space that a run
 needs. `bench.harness.comparison` has the goals and the report. Curve's daemons run the packages on PYTHONPATH.
@@ -14,7 +14,6 @@ needs. `bench.harness.comparison` has the goals and the report. Curve's daemons 
 import argparse
 import os
 import random
-import shutil
 import signal
 import sys
 import tempfile
@@ -29,25 +28,18 @@ from pathlib import Path
 
 from bench.harness import commits, comparison, output, profilers, two_mount_jobs, volume_jobs
 from bench.harness.comparison import Row
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from bench.harness.steps import Meter, Step
-from bench.peers import ceph, files, gluster, seaweed
-from bench.peers.installation import install
 from curve_storage.crypto import keyring
 from curve_storage.playground.layout import LOG_SEGMENT
 from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import GiB, MiB
 from testkit import sandbox
 from testkit.playground.cluster import LOG_SIZE, benchmark_cluster, mark_of, progress, require, workspace
-from testkit.playground.fs_cluster import is_listening, volume_store, wait_until
+from testkit.playground.fs_cluster import is_listening, volume_store
 from testkit.testcluster.paths import ClusterPaths
 
-_PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
-    "cephfs": ceph.Ceph,
-    "gluster": gluster.Gluster,
-    "seaweedfs": seaweed.Seaweed,
-}
-SYSTEMS = ("baseline", "curve", "curve-cleartext", "curve-multicore", "curve-encrypted", "curve-s3", *_PEERS)
+SYSTEMS = ("baseline", "curve", "curve-cleartext", "curve-multicore", "curve-encrypted", "curve-s3")
 JOBS = (*two_mount_jobs.JOBS, *volume_jobs.JOBS)
 _LARGE_FILE_JOBS = ("large_file", "four_large_files")
 _GROUPS = {
@@ -84,11 +76,7 @@ class System:
             yield from self.volumes.steps(job)
             return
         first, second = self.mounts
-        name = Path(tempfile.mkdtemp(dir=first)).name
-        two_mount_jobs.sync_directory(first)
-        wait_until((second / name).exists, f"{second} to show a new directory")
-        yield from two_mount_jobs.JOBS[job](first / name, second / name, scale)
-        shutil.rmtree(first / name)
+        yield from two_mount_jobs.steps_in_new_directory(job, first, second, scale)
 
 
 _Start = Callable[[str, list[str], argparse.Namespace, ExitStack], System]
@@ -164,9 +152,6 @@ def _start_for_volumes(name: str, jobs: list[str], options: argparse.Namespace, 
 
 def _start_for_files(name: str, jobs: list[str], options: argparse.Namespace, stack: ExitStack) -> System:
     directory = options.sandbox
-    if name in _PEERS:
-        peer = _PEERS[name](directory / name)
-        return System(jobs, Meter(directory / name), (peer.mounted(), peer.add_mount("second")))
     environment = _environment(name, options)
     store_size = 0 if name == "curve-s3" else max(1, round(3 * options.scale)) * GiB
     keys = directory / "keys.json" if name == "curve-encrypted" else None
@@ -272,10 +257,7 @@ def _describe_method(options: argparse.Namespace) -> str:
     sizes = "" if options.scale == 1 else f" at scale {options.scale:g}"
     if options.volume_scale != 1:
         sizes += f" with volumes at scale {options.volume_scale:g}"
-    return (
-        f"Medians of {options.rounds} rounds{sizes} on {os.cpu_count()} cores and one disk. "
-        "Curve uses TLS and its default store. The others use no TLS."
-    )
+    return f"Medians of {options.rounds} rounds{sizes} on {os.cpu_count()} cores and one disk."
 
 
 def _run_in_sandbox(options: argparse.Namespace) -> None:
@@ -351,9 +333,6 @@ def main() -> None:
     require("fio", "git", "tar", "unshare", *(["perf"] if options.profile else []))
     if "pgbench" in options.jobs:
         require("mkfs.xfs", "pgbench")
-    install({package for system in options.systems for package in files.PACKAGES.get(system, ())})
-    if "seaweedfs" in options.systems:
-        seaweed.install()
     if "baseline" in options.systems:
         commits.verify(commits.packages_of(options.baseline))
     with workspace(options.dir, progress()) as directory:

@@ -27,10 +27,9 @@ from typing import Any
 from rich.table import Table
 
 from bench.block import baseline
-from bench.harness import history, output, used_volume
+from bench.harness import output, used_volume
 from bench.harness.block_jobs import JOBS, KEYS, Job, Result, fill, run
 from bench.harness.goals import FUSE_OF_NBD, OF_BASELINE, verdict
-from bench.harness.history import HISTORY, ratios
 from bench.harness.steps import Meter, Step
 from curve_storage.units import GiB
 from testkit.playground.cluster import benchmark_cluster, progress, require, workspace
@@ -124,6 +123,22 @@ class Bench:
         )
 
 
+def ratios(found: Mapping[str, Any]) -> dict[str, float]:
+    """Return one job's ratios between targets, such as nbd/bare, using `raw_sync` for raw where available."""
+    disk = found.get("raw_sync") or found.get("raw")
+    shares = {}
+    for key, above, below in (
+        ("nbd/raw", found.get("nbd"), disk),
+        ("fuse/raw", found.get("fuse"), disk),
+        ("nbd/bare", found.get("nbd"), found.get("bare")),
+        ("fuse/bare", found.get("fuse"), found.get("bare")),
+        ("fuse/nbd", found.get("fuse"), found.get("nbd")),
+    ):
+        if above and below:
+            shares[key] = round(above / below, 3)
+    return shares
+
+
 def cost_cells(entry: Mapping[str, Any]) -> list[str]:
     """Return the cells below COST_TITLES for one job's results on the loop device."""
     costs = entry.get("costs", {}).get("fuse")
@@ -176,10 +191,6 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
         "--jobs", type=output.subset_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
     )
     parser.add_argument("--output", type=Path, default=Path("build/bench.json"))
-    parser.add_argument(
-        "--record", type=Path, nargs="?", const=HISTORY, default=None, metavar="FILE",
-        help="append the results to bench/history.jsonl, or to FILE",
-    )  # fmt: skip
     return parser.parse_args(argv)
 
 
@@ -198,9 +209,6 @@ def main() -> None:
     output.write(options.output, bench.results)
     out = output.console(220)
     out.print(table(bench.results, bench.jobs))
-    if options.record is not None:
-        history.append(options.record, history.entry(history.describe_machine(), history.commit(), bench.results))
-        out.print(f"added to {options.record}")
     out.print(f"written to {options.output}")
 
 

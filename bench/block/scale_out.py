@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from bench import cpu_limit
 from bench.harness import block_jobs, output, used_volume
-from bench.harness.history import ROOT
 from bench.harness.options import add_scale_out_options, at_least, create_parser
+from bench.harness.provenance import ROOT
 from curve_storage.playground.layout import LOG_SEGMENT
 from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
 from testkit.playground import proc_stats

@@ -1,12 +1,11 @@
 """Measure the cost of snapshots, clones and backups, as ratios within one run. Requires root.
 
-fio reaches Curve over NBD and Ceph through librbd. The stall of a snapshot is measured on a loop device, so that it
-includes the flush. Repeated measurements are reported as their median.
+fio reaches Curve over NBD. The stall of a snapshot is measured on a loop device, so that it includes the flush.
+Repeated measurements are reported as their median.
 """
 
 import argparse
 import asyncio
-import json
 import os
 import signal
 import sys
@@ -19,10 +18,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.harness import block_jobs, output
-from bench.harness.history import ROOT
 from bench.harness.latency_probe import Probe
-from bench.peers import ceph
-from bench.peers.installation import install
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.backups import BackupClient
@@ -32,11 +28,9 @@ from curve_storage.playground.demo import DirectDevice
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, MiB, parse_size
-from testkit import sandbox
 from testkit.playground.cluster import (
     BenchmarkCluster,
     benchmark_cluster,
-    mark_of,
     passes,
     progress,
     require,
@@ -101,7 +95,6 @@ class SnapshotBench:
         self._socket = cluster.attach("nbd", 1, _VOLUME)
         loops = 1 if options.skip_warm_up else passes(options.size)
         block_jobs.fill("nbd", self._socket, size=options.size, report=self._report, passes=loops)
-        self.iops_after_snapshot = 0.0
 
     def close(self) -> None:
         self._wait(self._client.close())
@@ -179,9 +172,8 @@ class SnapshotBench:
         for _ in range(self._options.rounds):
             self._snapshot()
             first.append(self._fio(_WRITE).value)
-        self.iops_after_snapshot = median(first)
         title = f"Random writes in the first {seconds:g} s after a snapshot / before"
-        yield ratio(title, self.iops_after_snapshot, before, "IOPS", at_least=0.7)
+        yield ratio(title, median(first), before, "IOPS", at_least=0.7)
         self._fio(_WRITE, seconds=4 * seconds)
         title = f"Random writes {5 * seconds:g} s after a snapshot / before"
         yield ratio(title, self._rate(_WRITE), before, "IOPS", at_least=0.9)
@@ -234,24 +226,8 @@ class SnapshotBench:
         yield ratio("Bytes uploaded / bytes of the changed chunks", added / MiB, CHUNK_SIZE / MiB, "MiB", at_most=1.02)
 
 
-def measure_ceph(options: argparse.Namespace, directory: Path) -> float:
-    """Return the IOPS of random writes to an RBD image right after a snapshot."""
-    report = directory / "ceph.json"
-    sandbox.run_inside(
-        [
-            "-m", "bench.peers.measure", "ceph", "--directory", str(directory / "ceph"), "--size", str(options.size),
-            "--runtime", str(options.runtime), "--jobs", _WRITE, "--snapshots", str(options.rounds),
-            "--output", str(report),
-        ],
-        mark=mark_of(directory),
-        timeout=2 * _TIMEOUT_SECONDS,
-    )  # fmt: skip
-    return float(json.loads(report.read_text())["jobs"][_WRITE]["after_snapshot"])
-
-
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block.snapshots", description=__doc__)
-    parser.add_argument("--ceph", action="store_true", help="compare with Ceph RBD (installs its Debian packages)")
     parser.add_argument("--runtime", type=float, default=2.0, help="seconds per fio run")
     parser.add_argument("--rounds", type=int, default=3, help="repetitions of each measurement")
     parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area, 16Mi to 1Gi")
@@ -267,11 +243,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 def main() -> None:
     options = parse_arguments()
     require("fio")
-    if options.ceph:
-        install(ceph.PACKAGES)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # Ceph's sandbox imports `bench` from the working directory.
-    os.chdir(ROOT)
     say = progress()
     figures = list[Figure]()
     with workspace(options.dir, say) as directory:
@@ -287,9 +259,6 @@ def main() -> None:
                 for figure in part():
                     say(f"{figure.title}: {figure.value:.2f}")
                     figures.append(figure)
-        if options.ceph:
-            rates = bench.iops_after_snapshot, measure_ceph(options, directory)
-            figures.append(ratio("Random writes after a snapshot / those of Ceph RBD", *rates, "IOPS", at_least=3))
     output.write(options.output, [asdict(figure) for figure in figures])
     print_figures(figures)
     sys.exit(any("missed" in figure.row() for figure in figures))

@@ -20,8 +20,7 @@ from statistics import median
 
 from bench.harness import fs_jobs as jobs
 from bench.harness import output
-from bench.harness.history import ROOT
-from bench.peers import files as peers
+from bench.harness.provenance import ROOT
 from bench.peers import libfuse
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.proto import volumehost_pb2 as pb
@@ -65,7 +64,6 @@ class Bench:
         self._local = directory / "local"
         self._local.mkdir()
         self._commands: dict[str, list[str]] = {}
-        self._rates: dict[str, float] = {}
         asyncio.run(cluster.playground.up(PlaygroundOptions(files=True)))
         cluster.curve("fs", "create", "bench")
         self._ours = self._mount("ours")
@@ -146,13 +144,7 @@ class Bench:
         # Warm the page cache with the program's input.
         jobs.program(command, self._local)
         self._commands[what] = command
-        self._rates[what] = jobs.program(command, self._ours)
-        yield Row(what, "local", "1/min", self._rates[what], jobs.program(command, self._local), 0.4)
-
-    def beside(self, system: str) -> Iterator[Row]:
-        """Run the programs that were measured so far on another storage system, and compare the rates."""
-        for what, theirs in peers.rates(system, self._commands, self._directory).items():
-            yield Row(what, system, "1/min", self._rates[what], theirs, 3)
+        yield Row(what, "local", "1/min", jobs.program(command, self._ours), jobs.program(command, self._local), 0.4)
 
     def ceiling(self) -> Iterator[Row]:
         """Measure libfuse's in-memory example, which bounds what any FUSE file system can achieve."""
@@ -230,19 +222,12 @@ def main() -> None:
     parser.add_argument("--rows", type=output.subset_of(ROWS), default=ROWS, help=f"some of {','.join(ROWS)}")
     parser.add_argument("--scale", type=float, default=1.0, help="factor for numbers of files and sizes")
     parser.add_argument("--package", default="mypy", help="installed package to use for the pip benchmark")
-    parser.add_argument(
-        "--peers",
-        type=output.subset_of(peers.PACKAGES),
-        default=[],
-        help="also run git, tar and pip on these systems: gluster,cephfs",
-    )
     parser.add_argument("--pure", action="store_true", help="run the daemons as pure Python instead of compiled")
     parser.add_argument("--dir", type=Path, help="directory on the disk to measure (default: the temporary directory)")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "files.json")
     options = parser.parse_args()
     require("git", "tar")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # The peers' sandboxes import `bench` from the working directory.
     os.chdir(ROOT)
     if not options.pure:
         subprocess.run(["make", "-s", "compiled"], check=True)
@@ -254,7 +239,7 @@ def main() -> None:
         benchmark_cluster(directory, report, disk_size=2 * GiB) as cluster,
     ):
         bench = Bench(cluster, directory, options)
-        parts = [*(getattr(bench, name) for name in options.rows), *(partial(bench.beside, p) for p in options.peers)]
+        parts = [getattr(bench, name) for name in options.rows]
         for row in (row for part in parts for row in part()):
             report(f"{row.what}: {row.ratio:.2f} of {row.beside}")
             rows.append(row)

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from bench.fs.rows import Row, report_rows
 from bench.harness import output
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from bench.harness.two_mount_jobs import sync_directory
 from curve_csi.fs.fs_group import apply_fs_group
 from curve_storage.fs.admin import lifecycle

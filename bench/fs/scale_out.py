@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from bench import cpu_limit
 from bench.harness import output
-from bench.harness.history import ROOT
 from bench.harness.options import add_scale_out_options, create_parser
+from bench.harness.provenance import ROOT
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, partitions, paths, quotas

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench.fs.rows import Row, report_rows
 from bench.fs.space import time_writes
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.maintenance.session import open_session

@@ -21,7 +21,7 @@ from statistics import median
 
 from bench.fs.rows import Row, report_rows
 from bench.harness import output
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.fs.admin import lifecycle, paths, space, warmup

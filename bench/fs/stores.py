@@ -18,7 +18,7 @@ from pathlib import Path
 from bench import cpu_limit
 from bench.fs.rows import Row
 from bench.harness import output
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, stores

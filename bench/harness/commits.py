@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.harness.history import ROOT
+from bench.harness.provenance import ROOT
 from testkit.playground.cluster import LogFunction, progress
 from testkit.testcluster.images import wheel
 from testkit.testcluster.paths import ClusterPaths

@@ -109,8 +109,6 @@ def goals(rows: Rows) -> Iterator[RatioGoal]:
     yield from _busiest_thread_goals()
     for step in (step for step in rows if step not in _SPEEDUPS):
         yield RatioGoal("Rate / baseline", Figure(step), Figure(step, "baseline"), NO_LOSS)
-    for step in _LARGE_FILE_WRITES:
-        yield RatioGoal("Rate / CephFS", Figure(step), Figure(step, "cephfs"), 1.0)
     for step, row in rows.items():
         share = 0.7 if row.step.is_large else 0.6
         yield RatioGoal("Encrypted files / plain", Figure(step, "curve-encrypted"), Figure(step), share)

@@ -6,12 +6,12 @@ import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-from bench.harness import disk_stats
+from bench.harness.steps import Step, Transactions
 from testkit.databases.mariadb import MariaDb
 from testkit.databases.postgresql import AS_POSTGRES, postgres_server, program
-from testkit.playground.cluster import LogFunction
 from testkit.sandbox import command
 
 CLIENTS = (1, 8)
@@ -33,12 +33,6 @@ SELECT @commits * 1e6 / timestampdiff(MICROSECOND, @start, sysdate(6)) //
 
 Job = Callable[[int, int], float]
 """Runs a number of clients for a number of seconds, and returns the transactions per second."""
-Round = dict[str, float]
-"""The measurements of one benchmark run, by name.
-
-"rate" is in transactions per second. The others, such as "disk flushes", are counted per transaction.
-"device" is the block device below the database's file system, and "disk" is the one that holds all replicas.
-"""
 
 
 def create_templates(templates: Path) -> None:
@@ -59,9 +53,12 @@ def create_pgbench_database(data: Path, *, scale: int) -> None:
         client("psql", "--command=CREATE EXTENSION pg_prewarm")
 
 
-def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: LogFunction) -> dict[str, list[Round]]:
-    """Copy the databases to `place`, and return the rounds of each job."""
-    results: dict[str, list[Round]] = {}
+def steps(templates: Path, place: Path, *, seconds: int, rounds: int) -> Iterator[Step]:
+    """Copy the databases to `place`, and yield the steps of all rounds, for one database after the other."""
+
+    def run(job: Job, clients: int) -> Transactions:
+        return Transactions(rate=job(clients, seconds), seconds=seconds)
+
     for name, start in (("pgbench", pgbench), ("MariaDB", _mariadb_commits)):
         # Holes in a log would make each commit allocate space.
         command(["cp", "-rp", "--sparse=never", "--reflink=never", str(templates / name), str(place)], timeout=_TIMEOUT)
@@ -70,21 +67,8 @@ def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: 
         with start(place / name) as job:
             job(max(CLIENTS), 1)
             for clients in CLIENTS * rounds:
-                key = f"{name}, {clients} client{'s' * (clients > 1)}"
-                result = _run_round(job, clients, seconds, {"device": place, "disk": templates})
-                results.setdefault(key, []).append(result)
-                report(f"{key}: {result['rate']:,.0f} transactions/s")
-    return results
-
-
-def _run_round(job: Job, clients: int, seconds: int, places: dict[str, Path]) -> Round:
-    before = {name: disk_stats.read(place) for name, place in places.items()}
-    rate = job(clients, seconds)
-    return {"rate": rate} | {
-        f"{name} {counter}": (value - before[name][counter]) / (rate * seconds)
-        for name, place in places.items()
-        for counter, value in disk_stats.read(place).items()
-    }
+                who = "1 client" if clients == 1 else f"{clients} clients"
+                yield Step(f"{name}, {who} (transactions/s)", 0, partial(run, job, clients))
 
 
 @contextmanager

@@ -22,9 +22,11 @@ from pathlib import Path
 
 from bench.harness.steps import Step
 from curve_storage.units import KiB, MiB
+from testkit.playground.fs_cluster import wait_until
 
 ONE_WRITER = "1 MiB writes and fsync (MiB/s)"
 FOUR_WRITERS = "1 MiB writes, four writers (MiB/s)"
+COLD_LISTING = "ls -lR, cold (files/s)"
 WARM_GIT_STATUS = "git status, warm (files/s)"
 SQLITE_COMMITS = "SQLite commits (1/s)"
 LOADER_EPOCHS = ("Data loader, first epoch (files/s)", "Data loader, second epoch (files/s)")
@@ -121,7 +123,7 @@ def tree(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
             for file in sources:
                 members.add(file, "tree" / file.relative_to(_LIBRARY))
         yield Step("tar x (files/s)", count, lambda: extract(archive.name))
-    yield Step("ls -lR, cold (files/s)", count, list_all)
+    yield Step(COLD_LISTING, count, list_all)
     yield Step("Read small files, cold (files/s)", count, read_all)
     yield Step("Read small files again (files/s)", count, read_all)
     yield Step("rm -r (files/s)", count, lambda: shutil.rmtree(first / "tree"))
@@ -342,3 +344,17 @@ _DEFAULT = (
 )  # fmt: skip
 DEFAULT_JOBS = {job.__name__: job for job in _DEFAULT}
 JOBS = DEFAULT_JOBS | {job.__name__: job for job in (many_random_reads, small_directories, sqlite_wal)}
+
+
+def steps_in_new_directory(job: str, first: Path, second: Path, scale: float) -> Iterator[Step]:
+    """Yield the steps of one of `JOBS` in a new directory of the mounts, and then delete that directory."""
+    name = Path(tempfile.mkdtemp(dir=first)).name
+    # The second mount must not look at the directory itself. On CephFS, that takes the exclusive capability from the
+    # first mount, and then every create waits for a write to the MDS's journal.
+    marker = f"{name}.ready"
+    (first / marker).touch()
+    sync_directory(first)
+    wait_until((second / marker).exists, f"{second} to show a new file")
+    yield from JOBS[job](first / name, second / name, scale)
+    shutil.rmtree(first / name)
+    (first / marker).unlink()

@@ -17,6 +17,8 @@ from testkit.playground.cluster import LOG_SIZE, BenchmarkCluster, passes
 
 VOLUME_SIZE = 32 * GiB
 SMALL_AREA = 512 * MiB
+_COPY_UNIT = min(CHUNK_SIZE, 4 * MiB)
+"""The smallest unit that any system copies after a snapshot: a chunk in Curve, or an object in Ceph."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +56,7 @@ class UsedVolume:
         block_jobs.fill(self.target, self.place, size=self.areas.small, report=self.report)
         take_snapshot()
         # A chunk's first write after a snapshot creates a file. A multiple of the stride stays within the large area.
-        self._write_one_block_every(self.areas.stride * max(1, CHUNK_SIZE // self.areas.stride))
+        self._write_one_block_every(self.areas.stride * max(1, _COPY_UNIT // self.areas.stride))
         # The first pass may bypass the WAL. The others fill it, which also forces a checkpoint of the writes above.
         count = 1 + passes(self.areas.small, log_size)
         block_jobs.fill(self.target, self.place, size=self.areas.small, report=self.report, passes=count)

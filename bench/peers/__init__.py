@@ -1,4 +1,6 @@
-"""Run Curve's benchmarks against other storage systems (peers) with three replicas on this machine.
+"""The published benchmark, which compares Curve with other storage systems (peers) on this machine.
 
-`ceph` and `gluster` set up those systems inside a `sandbox`, and `libfuse` provides an upper bound for FUSE.
+`ceph` and `gluster` set up those systems, `systems` gives all of them one interface, and `measure` runs the jobs.
+`results` is the recorded file, from which `publish` generates the tables and charts of the documentation. `libfuse`
+provides an upper bound for FUSE to `bench.fs`.
 """

@@ -1,7 +1,7 @@
-"""Set up Ceph with one monitor, three file-backed BlueStore OSDs, a pool of size 3 and an RBD image.
+"""Set up Ceph with one monitor, three BlueStore OSDs on files, and pools with three replicas for RBD or CephFS.
 
-fio accesses the image through its rbd engine without a client cache. A write is acknowledged once all three OSDs have
-logged it, so every write is durable. Authentication and TLS are disabled, which favors Ceph.
+A write is acknowledged once all three OSDs have logged it, so every write is durable. Authentication and encryption are
+disabled. The comments in `configuration` give the reason for each setting that affects speed.
 """
 
 import json
@@ -18,18 +18,24 @@ PACKAGES = {
     "ceph-common": "ceph and rbd commands",
     "python3-ceph-argparse": "the ceph command needs it",
     "iproute2": "loopback of the sandbox",
-    "fio": "load",
+    "ceph-mds": "the metadata server of CephFS",
+    "ceph-fuse": "its mount",
+    "qemu-utils": "qemu-nbd",
+    "qemu-block-extra": "its RBD driver",
+    "libnbd-bin": "nbdfuse",
 }
-FILE_PACKAGES = {"ceph-mds": "the metadata server of CephFS", "ceph-fuse": "its mount"}
-DEVICE_PACKAGES = {"qemu-utils": "qemu-nbd", "qemu-block-extra": "its RBD driver", "libnbd-bin": "nbdfuse"}
-PROGRAMS = ("ceph-mon", "ceph-osd", "ceph", "rbd", "monmaptool")
 POOL = "rbd"
 IMAGE = "bench"
 _OSDS = 3
+_DISK_SIZE = 5 * GiB
+_LOGGED_SUBSYSTEMS = (
+    "ms", "auth", "osd", "optracker", "bluestore", "bluefs", "bdev", "rocksdb", "mds", "client", "objecter",
+    "objectcacher", "rados", "rbd",
+)  # fmt: skip
 
 
-def configuration(directory: Path, fsid: str, *, disk: int) -> str:
-    """Return the text of ceph.conf. `disk` is the size in bytes of each OSD's file."""
+def configuration(directory: Path, fsid: str) -> str:
+    """Return the text of ceph.conf."""
     sections: dict[str, dict[str, object]] = {
         "global": {
             "fsid": fsid,
@@ -50,8 +56,6 @@ def configuration(directory: Path, fsid: str, *, disk: int) -> str:
             "mon allow pool delete": "true",
             "mon data avail warn": 2,
             "mon data avail crit": 1,
-            "mon osd full ratio": 0.98,
-            "mon osd nearfull ratio": 0.97,
             "osd pool default size": _OSDS,
             "osd pool default min size": 2,
             "osd pool default pg num": 32,
@@ -61,16 +65,23 @@ def configuration(directory: Path, fsid: str, *, disk: int) -> str:
             "osd crush chooseleaf type": 0,
             "osd class update on start": "true",
             "osd objectstore": "bluestore",
-            "bluestore block size": disk,
+            "bluestore block size": _DISK_SIZE,
             "bluestore block create": "true",
             "bluestore block db create": "false",
             "bluestore block db size": 0,
             "bluestore block wal create": "false",
-            "osd memory target": 896 * MiB,
-            "bluestore cache autotune": "false",
-            "bluestore cache size": 256 * MiB,
+            # Cache written data, as the page cache does for the other systems.
+            "bluestore default buffered write": "true",
+            # By default, Ceph formats debug messages for a log in memory, which takes CPU time.
+            **{f"debug {subsystem}": "0/0" for subsystem in _LOGGED_SUBSYSTEMS},
         },
-        "client": {"rbd cache": "false"},
+        "client": {
+            # With this cache, a write would be acknowledged before it is durable.
+            "rbd cache": "false",
+            # ceph-fuse would read the caller's groups from /proc, and check permissions, for each path component.
+            "fuse set user groups": "false",
+            "client permissions": "false",
+        },
     }
     lines = []
     for section, values in sections.items():
@@ -79,16 +90,21 @@ def configuration(directory: Path, fsid: str, *, disk: int) -> str:
 
 
 class Ceph:
-    """A single-host Ceph cluster in a directory."""
+    """A single-host Ceph cluster in a directory.
 
-    def __init__(self, directory: Path) -> None:
+    The OSDs' files are written in advance, because an OSD on a real disk does not wait for a file system to allocate
+    space. A trial can save time by writing only the fraction `prewritten` of them.
+    """
+
+    def __init__(self, directory: Path, *, prewritten: float = 1.0) -> None:
+        self._prewritten_bytes = int(_DISK_SIZE * min(1.0, prewritten))
         self._directory = directory
         self._file = directory / "ceph.conf"
         self._daemons = Daemons(directory / "log")
 
     def up(self, size: int) -> str:
         """Start the cluster, create an image of at least `size` bytes, and return "pool/image"."""
-        conf = self._start(size)
+        conf = self._start()
         command(self._ceph("osd", "pool", "create", POOL, "32", "32", "replicated"), timeout=90)
         command(self._ceph("osd", "pool", "application", "enable", POOL, "rbd"), timeout=90)
         image = [*("rbd", *conf), "create", IMAGE, "--pool", POOL, "--size", f"{-(-size // MiB)}M"]
@@ -116,7 +132,7 @@ class Ceph:
 
         Not every kernel has the faster native client.
         """
-        conf = self._start(GiB)
+        conf = self._start()
         for pool in ("metadata", "data"):
             command(self._ceph("osd", "pool", "create", pool, "32", "32", "replicated"), timeout=90)
         command(self._ceph("fs", "new", "bench", "metadata", "data"), timeout=90)
@@ -131,12 +147,12 @@ class Ceph:
         self._daemons.until("the mount", mount.is_mount, 60)
         return mount
 
-    def _start(self, size: int) -> list[str]:
+    def _start(self) -> list[str]:
         """Start the monitor and the OSDs, and return the options that point Ceph's tools at them."""
         fsid = str(uuid.uuid4())
         for part in ("run", "mon"):
             (self._directory / part).mkdir(parents=True, exist_ok=True)
-        self._file.write_text(configuration(self._directory, fsid, disk=3 * GiB + 2 * size))
+        self._file.write_text(configuration(self._directory, fsid))
         # fio's rbd engine finds the cluster through this variable.
         os.environ["CEPH_CONF"] = str(self._file)
         conf = ["-c", str(self._file)]
@@ -153,6 +169,10 @@ class Ceph:
     def _osd(self, number: int, conf: list[str]) -> None:
         identity = str(uuid.uuid4())
         (self._directory / f"osd{number}").mkdir()
+        disk = self._directory / f"osd{number}" / "block"
+        count = self._prewritten_bytes // (4 * MiB)
+        command(["dd", "if=/dev/zero", f"of={disk}", "bs=4M", f"count={count}", "oflag=direct"], timeout=300)
+        os.truncate(disk, _DISK_SIZE)
         command(self._ceph("osd", "new", identity, str(number)))
         command(["ceph-osd", *conf, "-i", str(number), "--mkfs", "--osd-uuid", identity], timeout=180)
         command(self._ceph("osd", "crush", "add", f"osd.{number}", "1.0", "root=default", f"host=h{number}"))
@@ -167,8 +187,10 @@ class Ceph:
     def _ceph(self, *arguments: str) -> list[str]:
         return ["ceph", "-c", str(self._file), "--connect-timeout", "20", *arguments]
 
-    def version(self) -> str:
-        return command(["ceph", "--version"]).split("(")[0].strip()
-
     def down(self) -> None:
-        self._daemons.stop()
+        # The mounts would wait for the servers that have just stopped.
+        self._daemons.stop(timeout=2)
+
+
+def version() -> str:
+    return command(["ceph", "--version"]).split()[2]

@@ -1,11 +1,8 @@
-"""Set up GlusterFS with one glusterd, a replica 3 volume on local directories, and a FUSE mount.
-
-In the default configuration ("gluster"), writes are acknowledged from the bricks' page caches. "gluster-strict" passes
-O_DIRECT to the bricks and disables write-behind, which is closer to Curve's durability guarantee.
-"""
+"""Set up GlusterFS with one glusterd, a replica 3 volume on local directories, and a FUSE mounts."""
 
 import os
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 
 from testkit.sandbox import Daemons, command, succeeds
@@ -14,20 +11,19 @@ PACKAGES = {
     "glusterfs-server": "glusterd and bricks",
     "glusterfs-client": "the FUSE mount",
     "iproute2": "loopback of the sandbox",
-    "fio": "load",
 }
-PROGRAMS = ("glusterd", "gluster", "glusterfs")
 # GlusterFS rejects 127.0.0.1 as a brick address.
 ADDRESS = "127.0.0.2"
 VOLUME = "bench"
-STRICT = {
-    "performance.write-behind": "off",
-    "performance.strict-o-direct": "on",
-    "network.remote-dio": "disable",
-    "performance.read-ahead": "off",
-    "performance.io-cache": "off",
-    "performance.quick-read": "off",
+METADATA_CACHE = {
+    "features.cache-invalidation": "on",
+    "features.cache-invalidation-timeout": "600",
+    "performance.stat-prefetch": "on",
+    "performance.cache-invalidation": "on",
+    "performance.md-cache-timeout": "600",
+    "network.inode-lru-limit": "200000",
 }
+"""The option group `metadata-cache`, which GlusterFS recommends for small files."""
 
 
 def configuration(directory: Path) -> str:
@@ -49,20 +45,13 @@ def configuration(directory: Path) -> str:
 
 
 class Gluster:
-    """A single-host GlusterFS cluster in a directory."""
+    """A single-host GlusterFS cluster in a directory. `options` override the defaults of its volume."""
 
-    def __init__(self, directory: Path, *, strict: bool = False) -> None:
+    def __init__(self, directory: Path, options: Mapping[str, str] | None = None) -> None:
         self._directory = directory
-        self._strict = strict
+        self._options = options or {}
         self._mount = directory / "mnt"
         self._daemons = Daemons(directory / "log")
-
-    def up(self, size: int) -> str:
-        """Start and mount the volume, and return the path of a sparse file of `size` bytes on it."""
-        path = self.mounted() / "file"
-        with path.open("wb") as file:
-            file.truncate(size)
-        return str(path)
 
     def mounted(self) -> Path:
         for part in ("work", "run", "brick1", "brick2", "brick3"):
@@ -79,7 +68,7 @@ class Gluster:
         self._daemons.until("glusterd to answer", lambda: succeeds(self._gluster("pool", "list")), 90)
         bricks = [f"{ADDRESS}:{self._directory / f'brick{number}'}" for number in (1, 2, 3)]
         command(self._gluster("volume", "create", VOLUME, "replica", "3", *bricks, "force"), timeout=120)
-        for key, value in STRICT.items() if self._strict else ():
+        for key, value in self._options.items():
             command(self._gluster("volume", "set", VOLUME, key, value))
         command(self._gluster("volume", "start", VOLUME), timeout=120)
         return self.add_mount(self._mount.name)
@@ -102,9 +91,10 @@ class Gluster:
             *arguments,
         ]
 
-    def version(self) -> str:
-        return command(["gluster", "--version"]).splitlines()[0].strip()
-
     def down(self) -> None:
         subprocess.run(["umount", "-l", str(self._mount)], capture_output=True, timeout=60)
         self._daemons.stop()
+
+
+def version() -> str:
+    return command(["gluster", "--version"]).split()[1]

@@ -1,6 +1,5 @@
-"""Tests for benchmark results: goals, ratios, tables, the history file and comparisons."""
+"""Tests for benchmark results: goals, ratios, tables and comparisons."""
 
-import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -11,10 +10,10 @@ from rich.console import Console
 from bench import side_by_side
 from bench.block import __main__ as block
 from bench.block import footprint, stalls
-from bench.harness import block_jobs, commits, goals, history, output
+from bench.harness import block_jobs, commits, goals, output, provenance
 from bench.harness.block_jobs import JOBS
 from bench.harness.latency_probe import Wait
-from bench.peers import ceph, gluster, report
+from bench.peers import ceph, gluster
 
 
 def text(table: Any) -> str:
@@ -27,7 +26,7 @@ def text(table: Any) -> str:
 
 RESULTS: dict[str, dict[str, Any]] = {
     "write_4k_qd32": {
-        "raw": 40_000.0, "raw_sync": 10_000.0, "fuse": 16_000.0, "nbd": 20_000.0, "ceph": 2_500.0,
+        "raw": 40_000.0, "raw_sync": 10_000.0, "fuse": 16_000.0, "nbd": 20_000.0,
         "costs": {"fuse": {"total": 0.041, "busiest thread": 0.012, "checkpoints": 3}},
     },
     "read_4k_qd32": {"raw": 100_000.0, "bare": 50_000.0, "nbd": 39_999.0},
@@ -60,9 +59,9 @@ def test_missing_goal_or_value_has_no_result() -> None:
 
 
 def test_write_ratios_use_synchronous_raw_disk_as_baseline() -> None:
-    assert history.ratios(RESULTS["write_4k_qd32"]) == {"nbd/raw": 2.0, "fuse/raw": 1.6, "fuse/nbd": 0.8}
-    assert history.ratios(RESULTS["read_4k_qd32"]) == {"nbd/raw": 0.4, "nbd/bare": 0.8}
-    assert history.ratios({"nbd": 5.0}) == {}
+    assert block.ratios(RESULTS["write_4k_qd32"]) == {"nbd/raw": 2.0, "fuse/raw": 1.6, "fuse/nbd": 0.8}
+    assert block.ratios(RESULTS["read_4k_qd32"]) == {"nbd/raw": 0.4, "nbd/bare": 0.8}
+    assert block.ratios({"nbd": 5.0}) == {}
 
 
 def test_table_shows_ratios_and_cpu_time() -> None:
@@ -79,18 +78,9 @@ def test_table_rates_both_attachments_by_their_share_of_the_baseline() -> None:
     assert "75 75 % 70 % met 60 60 % missed" in shown
 
 
-def test_peer_comparison_table_shows_ratios() -> None:
-    shown = text(report.table(RESULTS, SHOWN, ["curve", "ceph", "gluster"]))
-    write = next(line for line in shown.splitlines() if line.startswith("write_4k_qd32"))
-    assert "6.40 ×" in write and "2,500" in write
-    assert report.ratio_to_peer(RESULTS["read_4k_qd32"], "ceph") is None
-    assert all(system in report.MEANING for system in report.SYSTEMS)
-    assert "ceph (ceph version 16)" in report.durability(["ceph"], {"ceph": "ceph version 16"})
-
-
 def test_peer_system_configs_stay_inside_their_directory(tmp_path: Path) -> None:
-    text = ceph.configuration(tmp_path, "11111111-2222", disk=4096)
-    assert f"osd data = {tmp_path}/osd$id" in text and "bluestore block size = 4096" in text
+    text = ceph.configuration(tmp_path, "11111111-2222")
+    assert f"osd data = {tmp_path}/osd$id" in text
     paths = [line.split(" = ")[1] for line in text.splitlines() if " = /" in line]
     assert paths and all(path.startswith(str(tmp_path)) for path in paths)
     text = gluster.configuration(tmp_path)
@@ -102,38 +92,11 @@ def test_fio_arguments_match_target_type() -> None:
     assert block_jobs.target_arguments("file", "/x") == ["--ioengine=libaio", "--direct=1", "--filename=/x"]
 
 
-def test_history_entry_records_time_and_ratios(tmp_path: Path) -> None:
-    line = history.entry({"cores": 2}, {"commit": "abc", "changed": False}, RESULTS, moment=0.0)
-    assert line["time"] == "1970-01-01T00:00:00Z"
-    assert line["disk"] == {
-        "write_4k_qd32 raw": 40_000.0, "write_4k_qd32 raw_sync": 10_000.0, "read_4k_qd32 raw": 100_000.0,
-        "read_4k_qd32 bare": 50_000.0,
-    }  # fmt: skip
-    assert line["ratios"]["write_4k_qd32"] == {"nbd/raw": 2.0, "fuse/raw": 1.6, "fuse/nbd": 0.8}
-    assert line["values"]["read_4k_qd32"] == {"nbd": 39_999.0}
-    file = tmp_path / "x" / "history.jsonl"
-    history.append(file, line)
-    history.append(file, {**line, "commit": "def"})
-    assert [one["commit"] for one in history.read(file)] == ["abc", "def"]
-    with file.open("a") as out:
-        out.write("{\n")
-    with pytest.raises(ValueError, match=r"history\.jsonl:3: not JSON"):
-        history.read(file)
-    file.write_text(json.dumps({"version": 99}) + "\n")
-    with pytest.raises(ValueError, match="version"):
-        history.read(file)
-
-
-def test_checked_in_history_file_is_valid() -> None:
-    for line in history.read(history.HISTORY):
-        assert line["commit"] and line["machine"]["cores"] and line["values"]
-
-
 def test_machine_description_has_cores_memory_kernel_and_cpu_model() -> None:
-    found = history.describe_machine()
-    assert found["cores"] > 0 and found["memory"] > 0 and found["kernel"]
-    assert history.cpu_model("processor\t: 0\nmodel name\t: A CPU: fast\n") == "A CPU: fast"
-    assert history.cpu_model("") == ""
+    found = provenance.describe_machine()
+    assert found.cores > 0 and found.memory_bytes > 0 and found.kernel
+    assert provenance.cpu_model("processor\t: 0\nmodel name\t: A CPU: fast\n") == "A CPU: fast"
+    assert provenance.cpu_model("") == ""
 
 
 def test_compared_checkout_takes_precedence_over_installed_package(tmp_path: Path) -> None:

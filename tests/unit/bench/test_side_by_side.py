@@ -94,8 +94,6 @@ def test_default_run_measures_every_goal_of_the_data_path(tmp_path: Path, monkey
     assert {(goal.name, goal.figure.step) for goal in skipped if goal.name != "Encrypted files / plain"} == {
         ("Rate / baseline", volume_jobs.SMALL_AREA_WRITES),
         ("Rate / baseline", volume_jobs.LARGE_AREA_WRITES),
-        ("Rate / CephFS", two_mount_jobs.ONE_WRITER),
-        ("Rate / CephFS", two_mount_jobs.FOUR_WRITERS),
     }
 
 
@@ -139,7 +137,7 @@ def test_groups_of_jobs_are_expanded_without_repetition() -> None:
     jobs = side_by_side.parse_arguments(["--jobs", "git,files"]).jobs
     assert jobs[0] == "git" and sorted(jobs) == sorted(two_mount_jobs.DEFAULT_JOBS)
     with pytest.raises(SystemExit):
-        side_by_side.parse_arguments(["--jobs", "block", "--systems", "cephfs"])
+        side_by_side.parse_arguments(["--jobs", "block", "--systems", "curve-s3"])
 
 
 @pytest.mark.parametrize("job", ["four_large_files", "disk_reads", "git", "sqlite", "data_loader"])
