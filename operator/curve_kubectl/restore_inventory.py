@@ -11,7 +11,7 @@ from typing import Any
 
 from curve_kubectl import recorded_volume
 from curve_kubectl.client import Curve
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.model.lost_ranges import LOST_LABEL
 from curve_storage.untrusted import operand
 
@@ -38,6 +38,8 @@ LOST_DATA = Defect("may be unreadable, because its volume had data only on lost 
 UNREADABLE = Defect("is in a file system that cannot be read", needs_consent=True)
 LOST_BLOCKS = Defect("lacks blocks that could not be read from the volume")
 RESCUED = Defect("may have lost writes in a rescue")
+_UNADOPTED = {"filesystem_found": "file system", "volume_found": "volume"}
+"""The findings of a metadata restore about data whose name is unknown until an administrator *adopts* it."""
 
 
 def _find_losses(volume: Row) -> Iterator[Defect]:
@@ -77,12 +79,32 @@ class Inventory:
         return {row["name"]: row for row in ready if recorded_volume.FILESYSTEM.fullmatch(row["name"])}
 
     @cached_property
+    def _metadata_restore(self) -> Row:
+        """The progress and the findings of a restore of the cluster's metadata."""
+        return dict(self._curve("metadata", "status"))
+
+    @cached_property
     def _deleted_by_id(self) -> dict[int, Row]:
         return {row["id"]: row for row in self.deleted_volumes}
 
     @cached_property
     def _snapshots(self) -> dict[tuple[int, int], Row]:
         return {(row["volume_id"], row["sn"]): row for row in self._curve("snapshot", "list")}
+
+    def find_unidentified(self) -> dict[str, CurveError]:
+        """Return an error for each place whose PVCs are unknown after a restore of the metadata, by its description."""
+        status = self._metadata_restore
+        found: dict[str, CurveError] = {}
+        if status["restoring"]:
+            found["the cluster"] = FailedPrecondition("its metadata is being restored")
+        for finding in status["findings"]:
+            if noun := _UNADOPTED.get(finding["kind"]):
+                found[f"the {noun} {finding['id']}"] = FailedPrecondition(
+                    "a restore of the metadata has found it, and it is not adopted yet",
+                    todo="See `kubectl curve metadata status`. After deleting a volume, run `kubectl curve metadata "
+                    "accept` with its ID",
+                )
+        return found
 
     def list_directories(self, filesystem: str) -> Mapping[str, Row]:
         """Return the quota directories of a file system outside its trash, by their names."""

@@ -76,15 +76,18 @@ def search(
 ) -> Findings:
     """Return at least the sources of these kinds for the PVCs of a namespace, or of all for "". Raises CurveError.
 
-    With `skip_unreadable`, a file system that cannot be read only causes a warning. That is for a user who picks a
-    source, instead of asking for the newest.
+    With `skip_unreadable`, a file system or a volume whose PVCs cannot be listed only causes a warning. That is for a
+    user who picks a source, instead of asking for the newest.
     """
     found = Findings()
     inventory = Inventory(curve)
     status = curve("status")
     cluster = status["cluster_id"]
+    wants_volumes = Kind.TRASH in kinds or Kind.RETAINED in kinds
+    # This comes before the other lists, so that something that is adopted in between is not missed.
+    unidentified = inventory.find_unidentified() if wants_volumes else {}
     # The PersistentVolumes are read before the trash, so that one that moves there in between is not missed.
-    seconds = RELEASE_SECONDS if Kind.TRASH in kinds or Kind.RETAINED in kinds else 0.0
+    seconds = RELEASE_SECONDS if wants_volumes else 0.0
     volumes, claim_uids = _list_volumes(kubectl, drivers, cluster, namespace, seconds)
     if Kind.TRASH in kinds:
         with _explaining_failure(Kind.TRASH):
@@ -119,8 +122,9 @@ def search(
             if namespace or not claim.startswith(f"{kubectl.namespace}/"):
                 _add_orphan(found, claim, orphan)
     _mark_defects(found, inventory, kinds)
-    for name, error in inventory.unreadable.items():
-        problem = f"cannot list the PVCs in the file system {name}, which may have the newest data: {error}"
+    unreadable = {f"the file system {name}": error for name, error in inventory.unreadable.items()}
+    for place, error in (unidentified | unreadable).items():
+        problem = f"cannot list the PVCs in {place}, which may have the newest data: {error}"
         if not skip_unreadable:
             raise type(error)(
                 problem,

@@ -74,6 +74,7 @@ def install_curve(directory: Path) -> None:
     labels = {SPEC_LABEL: json.dumps(FORGED_SPEC), PERSISTENT_VOLUME_LABEL: "gone-pv"}
     replies = {
         "status": {"cluster_id": "c", "backups": {"store": "bucket"}},
+        "metadata": {"restoring": "", "findings": []},
         "volume": [{"id": 7, "deleted": "2020-01-01T00:00:00Z", "size": GiB, "labels": labels}],
         "backup": [backup("gone/log", 1)],
     }

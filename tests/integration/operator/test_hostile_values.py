@@ -111,6 +111,7 @@ case "$*" in
   *"volume list --recursive"*) echo [] ;;
   *"volume recover"*) echo null ;;
   *"curve status --output"*) exec /bin/cat {answers}/status ;;
+  *"metadata status"*) exec /bin/cat {answers}/metadata ;;
   *"fs list"*) exec /bin/cat {answers}/filesystems ;;
   *inspect_node*) exec /bin/cat {answers}/node ;;
   *benchmark*) exec /bin/cat {answers}/jobs ;;
@@ -284,6 +285,7 @@ def write_answers(directory: Path) -> None:
     answers = {"state": msgspec.to_builtins(state), "backups": backups, "trash": trash, "node": node}
     answers["jobs"] = {"cpu_model": TEXT, "jobs": [job | {"job": TEXT}]}
     answers["status"] = {"cluster_id": "cluster", "backups": {"store": TEXT}}
+    answers["metadata"] = {"restoring": "", "findings": [{"kind": TEXT, "id": 1, "message": TEXT}]}
     answers["filesystems"] = [{"name": value, "status": "ready"} for value in values]
     answers["rescue"] = {"filesystems": answers["filesystems"]}
     for name, answer in answers.items():

@@ -23,13 +23,13 @@ from curve_kubectl.restore_search import Findings
 from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.output import message_to_dict
-from curve_storage.errors import Corruption, DataLost, InvalidArgument, NotFound, Unavailable
+from curve_storage.errors import Corruption, DataLost, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.lost_ranges import LOST_LABEL
 from curve_storage.model.standby_content import Empty
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.proto import snapshots_pb2
+from curve_storage.proto import metadata_pb2, snapshots_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL, SPEC_LABEL, labels_for
 from curve_storage.units import GiB, MiB
@@ -92,15 +92,25 @@ def usage(directory: str, claim: str = "") -> dict[str, Any]:
     return {"directories": [{"name": directory, "claim": claim, "max_bytes": GiB}]}
 
 
+def metadata_status(*kinds: str, restoring: str = "") -> dict[str, Any]:
+    """Return the output of `curve metadata status` with findings of these kinds."""
+    findings = [metadata_pb2.Finding(kind=kind, id=7) for kind in kinds]
+    return message_to_dict(metadata_pb2.State(restoring=restoring, findings=findings))
+
+
 def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others: Any) -> Any:
     """Return a `curve` function for a cluster with these backups and an empty trash."""
     replies = {"status": {"cluster_id": "c", "backups": {"store": store}}, "backup": rows, "volume": [], "fs": []}
-    replies |= {"--recursive": [live_volume(1)], "snapshot": [snapshot_row()]} | others
-    return lambda *words: (
-        []
-        if "trash" in words
-        else replies.get(words[-1], {"directories": []} if "usage" in words else replies[words[0]])
-    )
+    replies |= {"--recursive": [live_volume(1)], "snapshot": [snapshot_row()], "metadata": metadata_status()} | others
+
+    def curve(*words: str) -> Any:
+        if "trash" in words:
+            return []
+        if "usage" in words:
+            return replies.get(words[-1], {"directories": []})
+        return replies["--recursive" if "--recursive" in words else words[0]]
+
+    return curve
 
 
 def kubernetes(*objects: Any) -> Any:
@@ -548,6 +558,29 @@ def test_volume_in_a_lost_file_system_is_listed_as_unreadable() -> None:
     kubectl = kubernetes(*RETAINED_SHARED)
     listed = restore_search.search(kubectl, with_lost_filesystem, {"block": True}, "a", set(Kind), skip_unreadable=True)
     assert [each.defects for each in listed.sources] == [(), (UNREADABLE,)]
+
+
+@pytest.mark.parametrize(
+    ("status", "place"),
+    [
+        (metadata_status("filesystem_found"), "the file system 7"),
+        (metadata_status("volume_found"), "the volume 7"),
+        (metadata_status(restoring="waiting for the disks"), "the cluster"),
+    ],
+)
+def test_data_that_awaits_its_adoption_is_not_passed_over(
+    status: dict[str, Any], place: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    curve = with_live(metadata=status)
+    with pytest.raises(FailedPrecondition, match=f"{place}, which may have the newest data.*--from backup"):
+        plan(curve=curve)
+    assert plan(curve=curve, sources=["backup"]).result == "planned"
+    assert plan(curve=curve, sources=["backup/a-db5"]).result == "planned"
+    assert place in capsys.readouterr().err
+
+
+def test_finding_that_hides_no_data_is_no_obstacle() -> None:
+    assert plan(curve=with_live(metadata=metadata_status("pool_found"))).result == "planned"
 
 
 def test_search_repeats_no_request_for_further_sources() -> None:
