@@ -75,8 +75,12 @@ class Inventory:
     @cached_property
     def filesystems(self) -> dict[str, Row]:
         """The file systems that can have PVCs, by their names."""
-        ready = (row for row in self._curve("fs", "list") if row["status"] == "ready")
+        ready = (row for row in self._all_filesystems if row["status"] == "ready")
         return {row["name"]: row for row in ready if recorded_volume.FILESYSTEM.fullmatch(row["name"])}
+
+    @cached_property
+    def _all_filesystems(self) -> Sequence[Row]:
+        return list(self._curve("fs", "list"))
 
     @cached_property
     def _metadata_restore(self) -> Row:
@@ -136,7 +140,7 @@ class Inventory:
             yield from self._find_filesystem_defects(entry.filesystem)
             must_be_listed = entry.filesystem in self.filesystems and not is_deleted
             if must_be_listed and entry.path.removeprefix("/") not in self.list_directories(entry.filesystem):
-                yield UNREADABLE if entry.filesystem in self.unreadable else MISSING
+                yield self._explain_absence(entry.filesystem)
             return
         row = (self._deleted_by_id if is_deleted else self.volumes).get(entry.id)
         if row is None:
@@ -166,6 +170,15 @@ class Inventory:
 
     def _find_filesystem_defects(self, name: str) -> Iterator[Defect]:
         if name not in self.filesystems:
-            yield MISSING
+            yield self._explain_absence(name)
         elif self.filesystems[name].get("rescued"):
             yield RESCUED
+
+    def _explain_absence(self, filesystem: str) -> Defect:
+        """Return the defect of a source that was not found in a file system. It is MISSING only if that is certain."""
+        status = self._metadata_restore
+        # A file system that awaits its adoption has no name yet, so it may be this one.
+        may_be_unadopted = status["restoring"] or any(each["kind"] == "filesystem_found" for each in status["findings"])
+        # The deletion of a file system cannot be undone, but an unfinished import may still complete.
+        is_unfinished = any(row["name"] == filesystem and row["status"] == "creating" for row in self._all_filesystems)
+        return UNREADABLE if filesystem in self.unreadable or may_be_unadopted or is_unfinished else MISSING

@@ -583,6 +583,24 @@ def test_finding_that_hides_no_data_is_no_obstacle() -> None:
     assert plan(curve=with_live(metadata=metadata_status("pool_found"))).result == "planned"
 
 
+@pytest.mark.parametrize(
+    ("curve", "is_purged"),
+    [
+        (with_live(metadata=metadata_status("filesystem_found")), False),
+        (with_live(metadata=metadata_status("filesystem_found"), fs=[READY]), False),
+        (with_live(fs=[READY | {"status": "creating"}]), False),
+        (with_live(fs=[READY | {"status": "deleting"}]), True),
+    ],
+    ids=["not adopted", "name taken", "being created", "being deleted"],
+)
+def test_bound_volume_counts_as_purged_only_if_it_is_certainly_gone(curve: Any, is_purged: bool) -> None:
+    bound = volume("old", 1, "Bound", uid="live", annotations=TAKEN_BACK, handle="1.c/shared/pvc-1")
+    kubectl = kubernetes(bound, bound_claim("old"))
+    listed = restore_search.search(kubectl, curve, {"block": True}, "a", set(Kind), skip_unreadable=True)
+    assert bool(listed.purged) == is_purged
+    assert [each.defects for each in listed.origins] == ([] if is_purged else [(UNREADABLE,)])
+
+
 def test_search_repeats_no_request_for_further_sources() -> None:
     requests: list[tuple[str, ...]] = []
 
