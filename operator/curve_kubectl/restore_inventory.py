@@ -35,8 +35,10 @@ class Defect:
 MISSING = Defect("no longer exists in Curve", needs_consent=True)
 """Not even the user's consent makes such a source usable."""
 LOST_DATA = Defect("may be unreadable, because its volume had data only on lost disks", needs_consent=True)
+LOST_FILES = Defect("may lack files, because its file system had data only on lost disks", needs_consent=True)
 UNREADABLE = Defect("is in a file system that cannot be read", needs_consent=True)
 LOST_BLOCKS = Defect("lacks blocks that could not be read from the volume")
+ZEROED_STORE = Defect("may have damaged files, because lost data of its object store was replaced with zeros")
 RESCUED = Defect("may have lost writes in a rescue")
 _UNADOPTED = {"filesystem_found": "file system", "volume_found": "volume"}
 """The findings of a metadata restore about data whose name is unknown until an administrator *adopts* it."""
@@ -169,9 +171,14 @@ class Inventory:
             yield RESCUED
 
     def _find_filesystem_defects(self, name: str) -> Iterator[Defect]:
-        if name not in self.filesystems:
+        if (row := self.filesystems.get(name)) is None:
             yield self._explain_absence(name)
-        elif self.filesystems[name].get("rescued"):
+            return
+        if row.get("has_lost_data"):
+            yield LOST_FILES
+        if row.get("has_zeroed_store"):
+            yield ZEROED_STORE
+        if row.get("rescued"):
             yield RESCUED
 
     def _explain_absence(self, filesystem: str) -> Defect:

@@ -140,6 +140,8 @@ class Filesystem(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     RESCUED_MS_FIELD_NUMBER: _builtins.int
     ENDED_MOUNTS_FIELD_NUMBER: _builtins.int
+    HAS_LOST_DATA_FIELD_NUMBER: _builtins.int
+    HAS_ZEROED_STORE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     status: Global___FilesystemStatus.ValueType
@@ -161,6 +163,12 @@ class Filesystem(_message.Message):
     """When a rescue may have taken changes from it. 0 once an administrator has accepted that. For an administrator, Get
     and List include the rescues of its object stores.
     """
+    has_lost_data: _builtins.bool
+    """Only an administrator's Get and List set the next two fields.
+    Some of its metadata, or of an object store, was only on lost disks.
+    """
+    has_zeroed_store: _builtins.bool
+    """The volume of an object store has zeros in place of lost data."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]: ...
     @_builtins.property
@@ -197,10 +205,12 @@ class Filesystem(_message.Message):
         history: _builtins.int = ...,
         rescued_ms: _builtins.int = ...,
         ended_mounts: _abc.Iterable[_builtins.int] | None = ...,
+        has_lost_data: _builtins.bool = ...,
+        has_zeroed_store: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "ended_mounts", b"ended_mounts", "history", b"history", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "rescued_ms", b"rescued_ms", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "ended_mounts", b"ended_mounts", "has_lost_data", b"has_lost_data", "has_zeroed_store", b"has_zeroed_store", "history", b"history", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "rescued_ms", b"rescued_ms", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

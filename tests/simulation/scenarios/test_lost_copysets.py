@@ -24,9 +24,9 @@ from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.model.lost_ranges import LOST_LABEL, REPLICATION_LABEL
-from curve_storage.objectstore.api import MARKER_NAME
+from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
+from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
-from curve_storage.proto import metadata_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, GiB, KiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.lost_disks import declare_lost
@@ -37,7 +37,7 @@ from tests.simulation.fs import object_servers
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from tests.simulation.runtime.patches import simulated
-from tests.unit.operator.test_restore_claims import plan, trash_labels, with_live
+from tests.unit.operator.test_restore_claims import RETAINED_SHARED, plan, trash_labels, usage, with_live
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -137,6 +137,40 @@ def test_restore_refuses_a_volume_in_the_trash_that_has_lost_data(capsys: pytest
 
     run(scenario)
     assert plan(curve=with_live(volume=rows)).result == "failed" and "lost disks" in capsys.readouterr().err
+
+
+async def describe_filesystem(admin: LossAdministrator) -> dict[str, Any]:
+    """Return the row of `curve fs list` for the only file system."""
+    (only,) = (await admin.call(admin.mds.filesystems.List, filesystems_pb2.ListRequest())).filesystems
+    return message_to_dict(only)
+
+
+def test_restore_reports_a_shared_volume_whose_store_has_lost_data(capsys: pytest.CaptureFixture[str]) -> None:
+    world = FilesWorld(5)
+    world.storm = False
+    world.chunkservers += [StorageMachine(world, number + 1, zone=f"zone{number % 3}") for number in range(6)]
+    world.chunkservers += [MetaMachine(world, number + 1) for number in range(3)]
+    rows: list[dict[str, Any]] = []
+
+    async def scenario(admin: LossAdministrator) -> None:
+        pool = pb.CreatePoolRequest(name="fs_meta", copysets=1, kind=pb.POOL_KIND_META)
+        await retry_until_ready(lambda: admin.mds.topology.CreatePool(pool, timeout=10))
+        await admin.create("/objects", "abcd")
+        await admin.label("/objects", VOLUME_LABEL, "shared")
+        await lifecycle.create(admin.connection, "shared", store="/store", options={})
+        rows.append(await describe_filesystem(admin))
+        await admin.lose("/objects")
+        lost_copysets = admin.tables.lost_copysets
+        rows.append(await describe_filesystem(admin))
+        await admin.until("the copysets are replaced", lambda: all(each.successor for each in lost_copysets.values()))
+        await retry_until_ready(lambda: admin.accept("/objects"))
+        rows.append(await describe_filesystem(admin))
+
+    run_to_end(LossAdministrator(world, scenario), simulated_files(world))
+    intact, lost, accepted = (with_live(fs=[row], shared=usage("pvc-1")) for row in rows)
+    assert not plan(*RETAINED_SHARED, curve=intact).source.defects
+    assert plan(*RETAINED_SHARED, curve=lost).result == "failed" and "lost disks" in capsys.readouterr().err
+    assert plan(*RETAINED_SHARED, curve=accepted).result == "planned" and "with zeros" in capsys.readouterr().err
 
 
 def test_lost_data_is_reported_and_fails_until_the_loss_is_accepted() -> None:
@@ -562,6 +596,7 @@ def test_mount_fails_when_its_metadata_is_lost_and_the_file_system_can_be_delete
         await admin.until_reasons("files_lost", "recovery_stuck")
         reasons = (await admin.call(admin.mds.admin.GetStatus, pb.Empty())).reasons
         assert [list(each.filesystems) for each in reasons if each.code == "files_lost"] == [[FILESYSTEM]]
+        assert (await describe_filesystem(admin))["has_lost_data"]
         with pytest.raises(DataLost):
             await lifecycle.usage(admin.connection, FILESYSTEM)
         node.process.loop.call_soon(lambda: asyncio.ensure_future(node._served.finish()))

@@ -440,6 +440,7 @@ READY = {"name": "shared", "status": "ready"}
     [
         ([], with_live(volume=[deleted_volume(has_lost_data=True)]), "trash/db"),
         (RETAINED, with_live(live_volume(9, has_lost_data=True)), "retained/old"),
+        (RETAINED_SHARED, with_live(fs=[READY | {"has_lost_data": True}], shared=usage("pvc-1")), "retained/old"),
         (REPLACEABLE, with_live(live_volume(9, has_lost_data=True)), "snapshot/daily"),
     ],
 )

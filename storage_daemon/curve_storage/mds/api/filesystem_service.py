@@ -14,7 +14,10 @@ from curve_storage.mds.filesystems.mounts import check_published
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import FilesystemRecord, MountRecord
+from curve_storage.mds.view.lost_data import has_lost_data
 from curve_storage.mds.view.store_users import find_store_users
+from curve_storage.model.lost_ranges import LOST_LABEL
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc
 
@@ -34,14 +37,17 @@ def _mounts_to_proto(term: LeaderTerm, mounts: list[MountRecord]) -> list[pb.Mou
 
 
 def _describe(term: LeaderTerm, record: FilesystemRecord) -> pb.Filesystem:
-    """Return a file system with all its mounts, the nodes that may mount it, and any rescue of its object stores."""
+    """Return a file system with all its mounts, the nodes that may mount it, and what it may have lost."""
     described = _to_proto(record, _mounts_to_proto(term, term.filesystems.mounts(record.id)), record.nodes)
     tables = term.context.tables
-    # A *rescued* volume has continued from a minority of its replicas, and may have lost writes. If it holds an object
-    # store, every file system that may have objects there is reported as rescued too.
-    for volume in (tables.entries[each] for each in tables.rescued_volumes):
+    described.has_lost_data = any(each in tables.lost_copysets for each in record.partitions)
+    # What the volume of an object store has lost is reported for every file system that may have objects there. A
+    # *rescued* volume has continued from a minority of its replicas, and may have lost writes.
+    for volume in (each for each in tables.entries.values() if VOLUME_LABEL in each.labels):
         if tables.has_usable_data(volume) and record.name in find_store_users(tables.filesystems.values(), volume):
             described.rescued_ms = max(described.rescued_ms, volume.rescued_ms)
+            described.has_lost_data |= has_lost_data(tables, volume.id)
+            described.has_zeroed_store |= bool(volume.labels.get(LOST_LABEL))
     if described.rescued_ms:
         described.ended_mounts.extend(record.ended_mounts)
     return described
