@@ -36,6 +36,7 @@ MISSING = Defect("no longer exists in Curve", needs_consent=True)
 """Not even the user's consent makes such a source usable."""
 LOST_DATA = Defect("may be unreadable, because its volume had data only on lost disks", needs_consent=True)
 LOST_FILES = Defect("may lack files, because its file system had data only on lost disks", needs_consent=True)
+STUCK = Defect("may be unreadable, because the restore of its volume from a backup is stuck", needs_consent=True)
 UNREADABLE = Defect("is in a file system that cannot be read", needs_consent=True)
 LOST_BLOCKS = Defect("lacks blocks that could not be read from the volume")
 ZEROED_STORE = Defect("may have damaged files, because lost data of its object store was replaced with zeros")
@@ -48,6 +49,8 @@ def _find_losses(volume: Row) -> Iterator[Defect]:
     """Yield the defects that a block volume shares with its snapshots."""
     if volume.get("has_lost_data"):
         yield LOST_DATA
+    if (volume.get("restore") or {}).get("problem"):
+        yield STUCK
     if volume["labels"].get(LOST_LABEL):
         yield LOST_BLOCKS
 

@@ -602,6 +602,16 @@ def test_bound_volume_counts_as_purged_only_if_it_is_certainly_gone(curve: Any, 
     assert [each.defects for each in listed.origins] == ([] if is_purged else [(UNREADABLE,)])
 
 
+@pytest.mark.parametrize(("problem", "result"), [("the backup is damaged", "failed"), ("", "planned")])
+def test_deleted_volume_whose_own_restore_is_stuck_is_used_only_if_it_is_named(
+    problem: str, result: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    curve = with_live(volume=[deleted_volume(restore=mds.VolumeRestore(percent=50, problem=problem))])
+    assert plan(curve=curve).result == result
+    assert ("is stuck" in capsys.readouterr().err) == bool(problem)
+    assert plan(curve=curve, sources=["trash/db"]).result == "planned"
+
+
 def test_search_repeats_no_request_for_further_sources() -> None:
     requests: list[tuple[str, ...]] = []
 
