@@ -342,7 +342,9 @@ def check_claims_and_classes(
         each.is_class_chosen = stored_class in request.classes
         # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
         is_unsuitable = drivers.get(each.storage_class.provisioner) != each.source.shared
-        if each.result in ("planned", "pending") and each.source.is_copied and is_unsuitable:
+        # No class helps with a missing source, which `check_defects` reports.
+        needs_class = each.source.is_copied and MISSING not in each.source.defects
+        if each.result in ("planned", "pending") and needs_class and is_unsuitable:
             kind = "shared" if each.source.shared else "block"
             cause = "its source does not record a StorageClass. Choose one"
             if class_name:
@@ -392,7 +394,8 @@ def check_defects(restores: Sequence[Restore], request: Request) -> None:
         defect = next((defect for defect in source.defects if defect.needs_consent), None)
         # A PVC that is bound to a missing volume only looks restored. A finished copy no longer needs its source.
         needs_source = each.result in ("planned", "pending") or (each.result == "restored" and not source.is_copied)
-        remedy = "To use older data, choose a source from --list with --from, or use --from backup"
+        alternative = "--at" if source.kind is Kind.BACKUP else "--from backup"
+        remedy = f"To use older data, choose a source from --list with --from, or use {alternative}"
         if MISSING in source.defects and needs_source:
             each.fail(f"{source.reference} {MISSING.text}. {remedy}")
         elif defect and each.result == "planned" and source.reference not in request.sources:

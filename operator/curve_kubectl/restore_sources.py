@@ -37,7 +37,7 @@ from curve_kube.quantities import parse_quantity
 from curve_kube.restore_rules import Condition, NamespaceHistory, Recency, claim_of_backup
 from curve_kubectl import recorded_volume
 from curve_kubectl.recorded_volume import RecordedSpec, TrashEntry
-from curve_kubectl.restore_inventory import LOST_BLOCKS, Defect
+from curve_kubectl.restore_inventory import LOST_BLOCKS, MISSING, Defect
 from curve_kubectl.restore_orphans import LiveVolume
 from curve_operator import names
 from curve_storage.errors import CurveError, InvalidArgument
@@ -171,7 +171,10 @@ class _BackupRow(msgspec.Struct, frozen=True):
 
 
 def parse_backups(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Source], list[str]]:
-    """Return the usable backups of PVCs in the output of `curve backup list`, and warnings on others."""
+    """Return the backups of PVCs in the output of `curve backup list`, and warnings on those that are left out.
+
+    A backup that has vanished is included as MISSING, so that no older source takes its place.
+    """
     found = []
     warnings = []
     for row in rows:
@@ -183,11 +186,12 @@ def parse_backups(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Source], list
             error_code=error_fields.get("code", ""),
         )
         claim = claim_of_backup(row["labels"], row.get("volume_labels", {}))
-        if condition in (Condition.UNREADABLE, Condition.VANISHED):
+        if condition is Condition.UNREADABLE:
             warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {error_fields['what']}")
-        elif condition is Condition.COMPLETE and (claim or claims.MANIFEST_LABEL in row["labels"]):
+        elif condition is not Condition.IRRELEVANT and (claim or claims.MANIFEST_LABEL in row["labels"]):
             try:
-                found.append(_parse_backup(row, claim))
+                source = _parse_backup(row, claim)
+                found.append(replace(source, defects=(MISSING,)) if condition is Condition.VANISHED else source)
             except (ValueError, msgspec.MsgspecError) as error:
                 warnings.append(f"the backup {row['id']} is ignored, because it describes no valid PVC: {error}")
     return found, warnings
@@ -497,7 +501,7 @@ def _describe_defects(source: Source) -> list[str]:
     # `restore.check_defects` gives the remedy for the defects that need the user's consent.
     remedy = "Choose another from --list with --from"
     defects = [each.text if each.needs_consent else f"{each.text}. {remedy}" for each in source.defects]
-    if source.kind is Kind.BACKUP and not source.storage_class:
+    if source.kind is Kind.BACKUP and not source.storage_class and MISSING not in source.defects:
         modes = f"{source.claim.spec.access_modes[0]} and the volumeMode {source.claim.spec.volume_mode}"
         defects.append(f"has no record of the PVC, which gets {modes} unless it replaces another")
     return [f"{source.reference} of {source} {each}" for each in defects]

@@ -661,13 +661,26 @@ def test_claim_that_is_still_being_deleted_does_not_get_an_older_source(
     assert (planned.source.reference, planned.result) == ("retained/old", "planned" if is_gone else "failed")
 
 
-def test_backup_that_has_vanished_is_not_passed_over_silently(capsys: pytest.CaptureFixture[str]) -> None:
-    vanished = backup("a/db", 2, state=pb.STATE_FAILED, error=pb.Error(code=Corruption.code, what="it has vanished"))
-    del vanished["labels"][MANIFEST_LABEL]
-    never_made = backup("a/db", 3, state=pb.STATE_FAILED, error=pb.Error(code=Unavailable.code))
-    assert chosen([backup("a/db", 1), vanished, never_made]) == ["a-db1"]
-    (warning,) = capsys.readouterr().err.splitlines()
-    assert "a-db2" in warning and "it has vanished" in warning
+def vanished_backup(claim: str, second: int) -> dict[str, Any]:
+    row = backup(claim, second, state=pb.STATE_FAILED, error=pb.Error(code=Corruption.code, what="it has vanished"))
+    del row["labels"][MANIFEST_LABEL]
+    return row
+
+
+def test_newest_backup_that_has_vanished_is_neither_used_nor_passed_over(capsys: pytest.CaptureFixture[str]) -> None:
+    never_made = backup("a/db", 9, state=pb.STATE_FAILED, error=pb.Error(code=Unavailable.code))
+    curve = answering([vanished_backup("a/db", 2), backup("a/db", 5), vanished_backup("a/db", 8), never_made])
+    for sources in ([], ["backup"], ["backup/a-db8"]):
+        assert plan(curve=curve, sources=sources).result == "failed"
+        assert "cannot restore the PVC: backup/a-db8 no longer exists" in capsys.readouterr().err
+    assert plan(curve=curve, sources=["backup/a-db5"]).result == "planned"
+    assert plan(curve=curve, at=at(7)).result == "planned"
+
+
+def test_claim_whose_only_backup_has_vanished_is_not_left_out_of_its_namespace() -> None:
+    curve = answering([backup("a/log", 5), vanished_backup("a/db", 5)])
+    restores = restore.run(kubernetes(FAST), curve, {"block": False}, restore.Request("a"), 0, dry_run=True)
+    assert {each.source.name: each.result for each in restores} == {"db": "failed", "log": "planned"}
 
 
 @pytest.mark.parametrize(("claim", "is_warned"), [("a/db", True), ("other/db", False), ("", False)])
