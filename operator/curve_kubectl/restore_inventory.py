@@ -59,13 +59,14 @@ class Inventory:
     """The volumes, snapshots and file systems of a cluster. Every property and method may raise CurveError.
 
     Attributes:
-        unreadable: The error of each file system whose directories could not be listed. It then seems to have none.
+        unreadable: The error of each file system whose contents could not be listed. It then seems to have none.
     """
 
     def __init__(self, curve: Curve) -> None:
         self._curve = curve
         self.unreadable: dict[str, CurveError] = {}
         self._directories: dict[str, dict[str, Row]] = {}
+        self._snapshot_names: dict[str, set[str]] = {}
 
     @cached_property
     def volumes(self) -> dict[int, Row]:
@@ -127,6 +128,12 @@ class Inventory:
         """Return the quota directories in the trash of a file system."""
         return self._read_filesystem(filesystem, "trash", "list", operand(filesystem), "--quota-directories") or ()
 
+    def _list_snapshot_names(self, filesystem: str) -> set[str]:
+        if filesystem not in self._snapshot_names:
+            rows = self._read_filesystem(filesystem, "snapshot", "list", operand(filesystem)) or ()
+            self._snapshot_names[filesystem] = {row["name"] for row in rows}
+        return self._snapshot_names[filesystem]
+
     def _read_filesystem(self, name: str, *words: str) -> Any:
         """Return the output of a `curve fs` command, or None if it or an earlier one for that file system failed."""
         if name not in self.unreadable:
@@ -159,8 +166,8 @@ class Inventory:
         """Yield the defects of the snapshot with a CSI ID."""
         if filesystem := recorded_volume.filesystem_of(handle):
             yield from self._find_filesystem_defects(filesystem)
-            if filesystem in self.unreadable:
-                yield UNREADABLE
+            if filesystem in self.filesystems and handle.partition("@")[2] not in self._list_snapshot_names(filesystem):
+                yield self._explain_absence(filesystem)
             return
         if (key := recorded_volume.parse_block_snapshot(handle)) is None:
             return

@@ -106,6 +106,8 @@ def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others
     def curve(*words: str) -> Any:
         if "trash" in words:
             return []
+        if words[:2] == ("fs", "snapshot"):
+            return replies.get("shared_snapshots", [{"name": "daily"}])
         if "usage" in words:
             return replies.get(words[-1], {"directories": []})
         return replies["--recursive" if "--recursive" in words else words[0]]
@@ -479,6 +481,7 @@ def test_source_that_may_lack_writes_is_used_with_a_warning(
         (RETAINED, with_live()),
         (RETAINED_SHARED, with_live(fs=[READY])),
         (RETAINED_SHARED, with_live()),
+        (snapshot(7, handle="1.c/shared@daily"), with_live(fs=[READY], shared_snapshots=[])),
         (REPLACEABLE, with_live(live_volume(9), snapshot=[])),
         (
             [
@@ -488,7 +491,7 @@ def test_source_that_may_lack_writes_is_used_with_a_warning(
             with_live(),
         ),
     ],
-    ids=["volume", "directory", "file system", "snapshot", "bound by an earlier command"],
+    ids=["volume", "directory", "file system", "shared snapshot", "snapshot", "bound by an earlier command"],
 )
 def test_source_that_is_gone_is_neither_used_nor_passed_over(
     objects: list[Any], curve: Any, capsys: pytest.CaptureFixture[str]
@@ -612,7 +615,8 @@ def test_deleted_volume_whose_own_restore_is_stuck_is_used_only_if_it_is_named(
     assert plan(curve=curve, sources=["trash/db"]).result == "planned"
 
 
-def test_search_repeats_no_request_for_further_sources() -> None:
+@pytest.mark.parametrize("handle", ["1.c.default.9.1", "1.c/shared@daily"])
+def test_search_repeats_no_request_for_further_sources(handle: str) -> None:
     requests: list[tuple[str, ...]] = []
 
     def curve(*words: str) -> Any:
@@ -621,7 +625,8 @@ def test_search_repeats_no_request_for_further_sources() -> None:
 
     volumes = [volume(f"old{second}", second) for second in (1, 2)]
     directories = [volume(name, 3, handle=f"1.c/shared/{name}") for name in ("one", "two")]
-    kubectl = kubernetes(*volumes, *directories, *snapshot(6), *snapshot(7))
+    # All of these VolumeSnapshots refer to the last content.
+    kubectl = kubernetes(*volumes, *directories, *snapshot(6, handle=handle), *snapshot(7, handle=handle))
     restore_search.search(kubectl, curve, {"block": False, "fs": True}, "a", set(Kind))
     assert len(requests) == len(set(requests))
 
