@@ -34,6 +34,7 @@ from tests.support.memory_bucket import MemoryBucket
 from tests.unit.snapshotclone.rig import FOREIGN_SEALER, KEYRING, Service, Volume
 
 pytestmark = pytest.mark.virtual_time
+NOW_MS = 100
 TOP = TreeInode(0, 0, b"", stat.S_IFDIR | 0o755, 1, 2, 3 * 10**9, 4 * 10**9 + 5, 6, 4096)
 
 
@@ -419,15 +420,23 @@ def listing(headers: Iterable[BackupHeader], *unreadable: BackupHeader) -> selec
 def test_name_means_the_newest_backup_unless_that_is_in_doubt() -> None:
     old, new, other = header(1, 10), header(1, 20), header(2, 30, "shop/other")
     found = listing([new, old, other], header(3, 40))
-    assert [selection.choose(found, name) for name in ("shop/data", "/v1", "/v1@at-10")] == [new, new, old]
+    assert [selection.choose(found, name, NOW_MS) for name in ("shop/data", "/v1", "/v1@at-10")] == [new, new, old]
     with pytest.raises(NotFound):
-        selection.choose(found, "shop/dat")
+        selection.choose(found, "shop/dat", NOW_MS)
     with pytest.raises(NotFound):
-        selection.choose(listing([replace(old, labels={})]), "/")
+        selection.choose(listing([replace(old, labels={})]), "/", NOW_MS)
     with pytest.raises(FailedPrecondition, match="2 different volumes"):
-        selection.choose(listing([old, header(3, 40)]), "shop/data")
+        selection.choose(listing([old, header(3, 40)]), "shop/data", NOW_MS)
     with pytest.raises(FailedPrecondition, match="unreadable"):
-        selection.choose(listing([old], new), "shop/data")
+        selection.choose(listing([old], new), "shop/data", NOW_MS)
+
+
+def test_name_does_not_mean_a_backup_that_is_dated_in_the_future() -> None:
+    future = header(1, NOW_MS + 365 * 86_400_000)
+    found = listing([future, header(1, NOW_MS)])
+    with pytest.raises(FailedPrecondition, match=r"dated in the future.*give the ID"):
+        selection.choose(found, "shop/data", NOW_MS)
+    assert selection.choose(found, f"/v1@{future.name}", NOW_MS) == future
 
 
 async def test_name_does_not_mean_an_older_backup_while_one_has_vanished(laptop: Laptop) -> None:

@@ -6,6 +6,7 @@ computer, and needs only the store and the keyring, with which the `Sealer` decr
 
 import asyncio
 import math
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Any, Final, NoReturn
@@ -82,9 +83,17 @@ class Bucket:
 
     Args:
         warn: Shows the user a line about an outage or an unreadable backup.
+        wall_clock: Returns the seconds since 1970.
     """
 
-    def __init__(self, store: DirectoryListingStore, sealer: Sealer, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        store: DirectoryListingStore,
+        sealer: Sealer,
+        warn: Callable[[str], None],
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._wall_clock = wall_clock
         self._repository = Repository(_ReadOnlyStore(store), _REQUEST_SECONDS, sealer)
         self._warn = warn
         self._next_notice = -math.inf
@@ -142,7 +151,9 @@ class Bucket:
 
     async def open_backup(self, reference: str, report: Callable[[int, int], None]) -> BackupReader:
         """Open the backup with this ID, or the one that `selection.choose` finds for a name."""
-        backup_id = reference if format.is_id(reference) else choose(await self.list_backups(report), reference).id
+        backup_id = reference
+        if not format.is_id(reference):
+            backup_id = choose(await self.list_backups(report), reference, int(self._wall_clock() * 1000)).id
         try:
             return await self.with_retries(BackupReader.open, self._repository, backup_id)
         except NotFound:

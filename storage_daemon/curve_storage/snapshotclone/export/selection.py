@@ -9,6 +9,7 @@ from curve_storage.snapshotclone.store.format import BackupHeader, series_of
 from curve_storage.telemetry.claims import claim_of
 
 _MAX_CAUSES: Final = 10
+_CLOCK_TOLERANCE_MS: Final = 86_400_000
 _CHOOSE_BY_ID: Final = "Omit the file to list these backups, and give the ID of one"
 
 
@@ -53,7 +54,7 @@ def _names_of(header: BackupHeader) -> tuple[str, ...]:
     return header.id, claim and f"{namespace}/{claim}", header.volume_path, f"{header.volume_path}@{header.name}"
 
 
-def choose(listing: Listing, reference: str) -> BackupHeader:
+def choose(listing: Listing, reference: str, now_ms: int) -> BackupHeader:
     """Return the newest backup that `select` finds. Raise FailedPrecondition if the user may mean another one."""
     found = select(listing, reference)
     newest = max(found, key=lambda header: header.created_ms)
@@ -69,6 +70,13 @@ def choose(listing: Listing, reference: str) -> BackupHeader:
     if not names_one_backup and any(series_of(each) in series for each in listing.unreadable):
         raise FailedPrecondition(
             "cannot choose the newest backup, because one of this volume is unreadable",
+            where=reference,
+            todo=_CHOOSE_BY_ID,
+        )
+    # A backup that was made while a clock was ahead would hide all later ones.
+    if len(found) > 1 and newest.created_ms > now_ms + _CLOCK_TOLERANCE_MS:
+        raise FailedPrecondition(
+            f"cannot choose the newest backup, because {newest.id} is dated in the future",
             where=reference,
             todo=_CHOOSE_BY_ID,
         )
