@@ -454,6 +454,16 @@ async def test_name_does_not_mean_an_older_backup_while_one_has_vanished(laptop:
     assert await laptop.export(name)
 
 
+async def test_name_does_not_mean_an_earlier_volume_while_the_only_backup_of_another_has_vanished(
+    laptop: Laptop,
+) -> None:
+    repository = Repository(laptop.store, 60, Sealer(KEYRING))
+    earlier = await repository.read_header((await laptop.service.back_up(filled(1))).id)
+    await repository.report_vanished(replace(header(99, earlier.created_ms + 1), volume_path=earlier.volume_path))
+    with pytest.raises(FailedPrecondition, match="2 different volumes"):
+        await laptop.export(earlier.volume_path)
+
+
 async def test_unreadable_backups_are_reported_and_hide_no_others(laptop: Laptop) -> None:
     bucket = Bucket(laptop.store, Sealer(KEYRING), laptop.warnings.append)
     with pytest.raises(NotFound, match="no backups"):

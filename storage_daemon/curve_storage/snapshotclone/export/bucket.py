@@ -123,7 +123,10 @@ class Bucket:
                 report(len(listing.headers) + len(listing.unreadable), len(backup_ids))
 
         await gather_or_cancel(read_headers() for _ in range(_MAX_REQUESTS))
-        listing.unreadable |= await self._find_vanished(set(backup_ids))
+        for backup_id, vanished in (await self._find_vanished(set(backup_ids))).items():
+            listing.unreadable[backup_id] = vanished
+            with suppress(NotFound, *UNREADABLE):
+                listing.vanished.append(await self.with_retries(self._repository.read_vanished, backup_id))
         if not listing.headers:
             raise next(iter(listing.unreadable.values()), None) or NotFound(
                 "there are no backups here",

@@ -15,10 +15,14 @@ _CHOOSE_BY_ID: Final = "Omit the file to list these backups, and give the ID of 
 
 @dataclass
 class Listing:
-    """The descriptions of the backups in a store, and by ID the reason for each one that cannot be read."""
+    """The descriptions of the backups in a store, and by ID the reason for each one that cannot be read.
+
+    `vanished` has the descriptions that are still known of the unreadable backups that have vanished.
+    """
 
     headers: list[BackupHeader] = field(default_factory=list)
     unreadable: dict[str, CurveError] = field(default_factory=dict)
+    vanished: list[BackupHeader] = field(default_factory=list)
 
     def describe_unreadable(self) -> list[str]:
         """Return a line for each of the most common causes. One missing key can affect thousands of backups."""
@@ -58,7 +62,8 @@ def choose(listing: Listing, reference: str, now_ms: int) -> BackupHeader:
     """Return the newest backup that `select` finds. Raise FailedPrecondition if the user may mean another one."""
     found = select(listing, reference)
     newest = max(found, key=lambda header: header.created_ms)
-    series = {series_of(header.id) for header in found}
+    vanished = [header for header in listing.vanished if reference in _names_of(header)]
+    series = {series_of(header.id) for header in (*found, *vanished)}
     # After a disaster, the newest backup is often that of an empty PVC which has taken the name.
     if len(series) > 1:
         raise FailedPrecondition(
