@@ -23,6 +23,7 @@ from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.fs.admin import quotas
 from curve_storage.proto import metadata_pb2
 from curve_storage.telemetry.claims import CLAIM_LABEL, PERSISTENT_VOLUME_LABEL
+from curve_storage.untrusted import shell_word
 
 _PAGE_SIZE = 500
 
@@ -89,10 +90,14 @@ class AdoptedVolumes:
         noun = "file system" if self._is_shared else "volume"
         for finding in state.findings:
             if finding.kind == kind:
+                # The deletion of a volume leaves its finding in place.
+                remedy = "Adopt or delete it, as `kubectl curve metadata status` describes"
+                if not self._is_shared:
+                    remedy += f". After deleting it, run `kubectl curve metadata accept {shell_word(finding.id)}`"
                 raise FailedPrecondition(
                     f"cannot restore the PVC: a restore of the metadata has found {noun} {finding.id}, which is not "
                     "adopted yet and may have the PVC's newest data",
-                    todo=f"Adopt or delete it, as `kubectl curve metadata status` describes. {FOR_EMPTY_VOLUME}",
+                    todo=f"{remedy}. {FOR_EMPTY_VOLUME}",
                 )
 
     async def _list(self) -> AsyncIterator[tuple[str, Mapping[str, str]]]:
