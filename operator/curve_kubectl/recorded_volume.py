@@ -42,11 +42,9 @@ class TrashEntry:
 
     def has_handle(self, handle: str) -> bool:
         """Return whether a CSI ID is that of this volume."""
-        if self.filesystem:
-            shared = _SHARED_HANDLE.fullmatch(handle)
-            return shared is not None and (shared["filesystem"], shared["path"]) == (self.filesystem, self.path)
-        block = _BLOCK_HANDLE.fullmatch(handle)
-        return block is not None and int(block["number"], 16) == self.id
+        # The CSI ID of a quota directory has only its path, and that of a block volume only its ID.
+        named = TrashEntry(0, self.filesystem, self.path) if self.filesystem else TrashEntry(self.id)
+        return parse_handle(handle) == named
 
 
 def parse_handle(handle: str) -> TrashEntry | None:
