@@ -17,7 +17,6 @@ from curve_storage.mds.state.records import FilesystemRecord, MountRecord
 from curve_storage.mds.view.lost_data import has_lost_data
 from curve_storage.mds.view.store_users import find_store_users
 from curve_storage.model.lost_ranges import LOST_LABEL
-from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc
 
@@ -43,7 +42,7 @@ def _describe(term: LeaderTerm, record: FilesystemRecord) -> pb.Filesystem:
     described.has_lost_data = any(each in tables.lost_copysets for each in record.partitions)
     # What the volume of an object store has lost is reported for every file system that may have objects there. A
     # *rescued* volume has continued from a minority of its replicas, and may have lost writes.
-    for volume in (each for each in tables.entries.values() if VOLUME_LABEL in each.labels):
+    for volume in (tables.entries[each] for each in tables.store_volumes):
         if tables.has_usable_data(volume) and record.name in find_store_users(tables.filesystems.values(), volume):
             described.rescued_ms = max(described.rescued_ms, volume.rescued_ms)
             described.has_lost_data |= has_lost_data(tables, volume.id)

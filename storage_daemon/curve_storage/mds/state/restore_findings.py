@@ -58,7 +58,7 @@ def volume_found(volume: int, path: str) -> FindingRecord:
     text = (
         f"volume {volume} is now {path}, because its path is taken, or was recorded only in copysets that are "
         f"lost. To keep it: curve metadata adopt {shell_word(volume)} PATH --size SIZE. To remove it: curve volume "
-        f"delete {shell_word(volume)}"
+        f"delete {shell_word(volume)}, and then curve metadata accept {shell_word(volume)}"
     )
     return FindingRecord(kind=VOLUME, id=volume, message=text)
 

@@ -44,6 +44,7 @@ from curve_storage.mds.state.records import (
 from curve_storage.mds.state.segment_table import CopysetKey as CopysetKey
 from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
 from curve_storage.model.feature_level import OLDEST
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, in_whole_chunks
 
 
@@ -74,6 +75,8 @@ class Tables:
     live_bytes: Tally[str] = field(default_factory=Tally)
     # The volumes that a rescue has yet to repair, or that an administrator has yet to accept.
     rescued_volumes: set[int] = field(default_factory=set)
+    # The volumes that hold the object store of a file system.
+    store_volumes: set[int] = field(default_factory=set)
 
     # ---- Segments
 
@@ -289,6 +292,8 @@ class Tables:
             self.changed_layered.add(record.id)
         if record.needs_repair or record.rescued_ms:
             self.rescued_volumes.add(record.id)
+        if VOLUME_LABEL in record.labels:
+            self.store_volumes.add(record.id)
         for source in record.sources:
             self.dependants.setdefault(source, {})[record.id] = record
 
@@ -329,6 +334,7 @@ class Tables:
                     self.live_bytes[record.pool] -= record.size
                 self.layered.discard(record.id)
                 self.rescued_volumes.discard(record.id)
+                self.store_volumes.discard(record.id)
                 self.changed_layered.discard(record.id)
                 for source in record.sources:
                     _remove_nested(self.dependants, source, record.id)
