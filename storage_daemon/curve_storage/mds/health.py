@@ -191,8 +191,7 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
     metadata lacks, because they are newer than the backup and all their members were down during the restore.
     """
     tables = context.tables
-    if tables.findings:
-        kinds = Counter(kind for kind, _ in sorted(tables.findings))
+    if kinds := Counter(kind for kind, _ in sorted(tables.findings) if kind != restore_findings.POOL_RESCUED):
         counts = ", ".join(f"{count} {kind}" for kind, count in kinds.items())
         advice = "List them with `curve metadata status`, then run: curve metadata accept"
         if restore_findings.may_miss_data(tables):
@@ -225,6 +224,8 @@ def _check_rescued_data(context: MdsContext) -> Iterable[HealthReason]:
     found = [str(each.id) for each in tables.findings.values() if restore_findings.may_have_been_rescued(tables, each)]
     if found:
         names.append(f"the found file systems {join_truncated(found)} (adopt them first; see `curve metadata status`)")
+    if any(kind == restore_findings.POOL_RESCUED for kind, _ in tables.findings):
+        names.append("whatever was created after the restored metadata (it may be missing altogether)")
     if any(isinstance(each.holder, ObjectServerHolder) for each in volumes):
         names.append("the shared files whose contents are in these volumes")
     if names:

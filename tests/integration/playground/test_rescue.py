@@ -70,5 +70,7 @@ async def test_two_erased_disks_are_rescued_by_name(own: Playground) -> None:
         assert bytes(await volume.read(0, len(DATA))) == DATA
         await volume.close()
         assert "/data may LACK the last writes" in (await curve("status")).stdout
-        assert "1 volume(s)" in (await curve("rescue", "--accept")).stdout
+        accepted = await curve("rescue", "--accept")
+        assert "1 volume(s)" in accepted.stdout
+        assert "curve metadata backup" in " ".join((accepted.stdout + accepted.stderr).split())
         assert (await curve("status", "--wait", "120")).stdout.startswith("healthy")

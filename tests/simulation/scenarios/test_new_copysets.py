@@ -8,10 +8,12 @@ from functools import partial
 import pytest
 
 from curve_storage.client import metadata_backup
+from curve_storage.consensus.api import Role
 from curve_storage.errors import CurveError, DataLost
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, encode
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.model import Step, StepKind
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import metadata_pb2
 from curve_storage.replica_server.copysets import _write_damage_marker
@@ -227,6 +229,55 @@ def test_restore_gives_up_an_unknown_copyset_of_which_only_a_corrupt_replica_is_
         await site.until("the restore ends", lambda: not site.tables.restore)
         assert site.tables.lost_copysets.keys() == {ruined}
         assert restore_findings.may_miss_data(site.tables)
+
+    run(scenario)
+
+
+@slow
+def test_unknown_copyset_with_two_corrupt_replicas_can_be_rescued_during_a_restore() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        backup = site.back_up_metadata()
+        ruined, _ = await grow_pool(site, site.disks)
+        _, *damaged = site.disks
+        for machine in damaged:
+            await damage(machine, ruined)
+        await site.lose(*damaged)
+        await load(site, backup)
+        site.start(*damaged)
+        await asyncio.sleep(10)
+        await site.call(site.mds.topology.Rescue, pb.RescueRequest(disks=[str(site.ids[damaged[0]])]))
+        await site.until("the restore ends", lambda: not site.tables.restore)
+
+    run(scenario)
+
+
+@slow
+def test_member_that_missed_a_move_votes_for_a_member_of_which_the_metadata_does_not_know() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, members, _ = await recreate_pool(site)
+        await site.create("/v", "abcd")
+        await keep_offline_members(site)
+        await site.call(site.mds.schedule.SetScheduler, pb.SetSchedulerRequest(name="copyset", enabled=False))
+        new = StorageMachine(site.world, 4)
+        site.world.chunkservers.append(new)
+        site.start(new)
+        await site.until("it serves", lambda: new.serving)
+        await asyncio.sleep(2)
+        backup = site.back_up_metadata()
+        [key] = site.tables.copysets
+        stale, former, leader = sorted(members, key=lambda each: site.statuses(each)[0].role is Role.LEADER)
+        site.stop(stale)
+        # The balancer starts such a move for as long as it takes `stale` for online.
+        context = site.world.term().context
+        step = Step(key, StepKind.CHANGE_PEER, new.host.member_id, site.ids[former], "copyset", "balancing")
+        assert context.operations.add(step, 1, now=context.clock.monotonic(), wall=context.clock.wall())
+        await site.until("it has moved", lambda: is_unused(site, former) and not site.statuses(former))
+        await site.lose(leader)
+        await load(site, backup)
+        site.start(stale)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.expect({"/v": "abcd"})
 
     run(scenario)
 

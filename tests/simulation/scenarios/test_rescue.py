@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.cli.commands import filesystem_partitions, filesystem_space, object_store
+from curve_storage.cli.commands.rescue import accept_rescue
 from curve_storage.cli.main import app
 from curve_storage.client import metadata_backup
 from curve_storage.client.stall_monitor import StallMonitor
@@ -2065,8 +2066,9 @@ CHECKS = {
 
 
 @slow
-def test_mount_that_was_cut_off_commits_no_lost_object_after_the_check_of_a_rescued_store(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("step", ["check", "accept"])
+def test_mount_that_was_cut_off_commits_no_lost_object_after_the_review_of_a_rescued_store(
+    step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A flush has stored the first of its two objects when the disks fail, and the survivor has missed that object."""
     events: list[str] = []
@@ -2119,7 +2121,10 @@ def test_mount_that_was_cut_off_commits_no_lost_object_after_the_check_of_a_resc
 
         await site.rescue_after(upload_and_cut_off)
         Disk(site.process)
-        assert not (await retry(lambda: fsck.run(site.connection, FILESYSTEM, read_data=True))).problems
+        if step == "check":
+            assert not (await retry(lambda: fsck.run(site.connection, FILESYSTEM, read_data=True))).problems
+        else:
+            await accept_rescue(site.connection)
         # The node reaches the servers again, but not the MDS, which would tell it that its mount has ended.
         world.network.set_cut(
             {link for each in world.mds for link in (("node", each.process.name), (each.process.name, "node"))}
@@ -2129,3 +2134,51 @@ def test_mount_that_was_cut_off_commits_no_lost_object_after_the_check_of_a_resc
 
     monkeypatch.setattr(SliceStore, "_put", delay_second_put)
     run(scenario, intact_metaservers=3, object_servers=True)
+
+
+async def mount_beside_store(site: Rescuer, label: str) -> None:
+    """Create the volume /store with this label of an object store, and a mounted file system with intact metadata."""
+    pool = pb.CreatePoolRequest(name="fs_meta", kind=pb.POOL_KIND_META, replicas=3, copysets=1)
+    await retry_until_ready(lambda: site.mds.topology.CreatePool(pool, timeout=10))
+    volume = pb.CreateVolumeRequest(path="/store", size=2 * GiB, labels={VOLUME_LABEL: label})
+    await site.call(site.mds.namespace.CreateVolume, volume)
+    await site.write("/store", "abcd")
+    await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+    await create_file(await site.mount(1), "file")
+
+
+@slow
+def test_rescue_of_the_deleted_store_of_another_file_system_ends_no_mount() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await mount_beside_store(site, "deleted")
+        await site.call(site.mds.namespace.DeleteVolume, pb.DeleteVolumeRequest(volume=pb.VolumeRef(path="/store")))
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        assert site.tables.mounts
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_restore_does_not_revive_a_mount_that_the_rescue_of_a_store_has_ended() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await mount_beside_store(site, FILESYSTEM)
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        await site.restore_metadata(site.back_up_metadata())
+        assert not site.tables.mounts
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_restore_warns_of_a_volume_that_the_backup_and_the_survivor_both_lack() -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup = site.back_up_metadata()
+        await site.rescue_after(partial(site.create, "/w", "wxyz"), outage=partial(lose_metadata, site, backup))
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.accept("may be missing altogether")
+
+    async def lose_metadata(site: Rescuer, backup: dict[str, bytes]) -> None:
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await asyncio.sleep(5)
+
+    run(scenario)

@@ -305,10 +305,6 @@ def test_status_says_what_missing_data_blocks_and_what_accepting_it_costs(site: 
     assert restore_findings.MISSING_REMEDY in reason.message
 
 
-def test_accepting_a_rescue_advises_a_metadata_backup(site: Site) -> None:
-    assert "curve metadata backup" in site.curve("rescue --accept")
-
-
 @pytest.fixture
 def copy_volume(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     """Create the volume /a, and replace the call that makes a full copy."""

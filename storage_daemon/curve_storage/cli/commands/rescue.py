@@ -13,12 +13,14 @@ from typing import Any
 
 from rich.console import Console
 
+from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, print_trimmed, show, table
 from curve_storage.cli.rescue_options import AcceptLossOption, AcceptOption, DryRunOption, LostArgument, YesOption
 from curve_storage.cli.terminal import confirm, say
+from curve_storage.client.cluster import Cluster
 from curve_storage.errors import InvalidArgument
-from curve_storage.proto import mds_pb2
+from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.units import format_size
 
 _TIMEOUT = 60.0
@@ -65,7 +67,7 @@ def rescue(
     if accept:
         if disks or dry_run:
             raise InvalidArgument("--accept cannot be combined with disks or --dry-run", todo="Run it separately")
-        accepted = call_mds(config, lambda mds: mds.topology.AcceptRescue(mds_pb2.Empty()), _TIMEOUT)
+        accepted = run_on_cluster(config, accept_rescue)
         text = (
             f"accepted the rescue of {len(accepted.volumes)} volume(s) and {len(accepted.filesystems)} file system(s)"
         )
@@ -152,3 +154,15 @@ def _describe_lag(rescued: Sequence[mds_pb2.RescuedCopyset]) -> Iterator[str]:
 
 def _join(disks: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(set(disks))))
+
+
+async def accept_rescue(cluster: Cluster) -> mds_pb2.AcceptRescueReply:
+    """Shut out the mounts that the rescue has ended, and then stop the reports about the rescued data."""
+    # Importing the file system's client is slow, and other commands do not need it.
+    from curve_storage.fs.admin import eviction
+
+    listed = await cluster.mds.filesystems.List(filesystems_pb2.ListRequest(), timeout=_TIMEOUT)
+    for filesystem in listed.filesystems:
+        await eviction.evict_ended_mounts(cluster, filesystem)
+    accepted: mds_pb2.AcceptRescueReply = await cluster.mds.topology.AcceptRescue(mds_pb2.Empty(), timeout=_TIMEOUT)
+    return accepted

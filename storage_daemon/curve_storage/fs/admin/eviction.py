@@ -48,7 +48,7 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
     Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
     """
     async with admin_access(cluster, name) as (_, metadata):
-        await evict_session(metadata, mount)
+        await _evict_session(metadata, mount)
     failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
     await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
     if failure:
@@ -60,7 +60,19 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
         )
 
 
-async def evict_session(metadata: RemoteMetadataClient, mount: int) -> None:
+async def evict_ended_mounts(cluster: Cluster, filesystem: pb.Filesystem) -> None:
+    """Make the metaservers refuse the mounts that a rescue has ended. `filesystem` is a reply of Get or List.
+
+    Such a mount may be cut off from the MDS, and still have a valid token. It could then commit objects that the rescue
+    has lost, after an administrator has checked the file system or accepted the rescue. Raises CurveError.
+    """
+    if filesystem.ended_mounts and filesystem.status == pb.FILESYSTEM_STATUS_READY:
+        async with admin_access(cluster, filesystem.name) as (_, metadata):
+            for mount in filesystem.ended_mounts:
+                await _evict_session(metadata, mount)
+
+
+async def _evict_session(metadata: RemoteMetadataClient, mount: int) -> None:
     """Make every partition that still exists refuse a mount. `metadata` must be an administrator's client."""
 
     async def evict_from(partition_ino: int) -> None:

@@ -88,11 +88,8 @@ class FsckReport:
 
 async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckReport:
     """Check a file system. With `read_data`, also read every object and verify its checksums. Raises CurveError."""
+    await eviction.evict_ended_mounts(cluster, await cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
     async with admin_access(cluster, name, with_key=True) as (grant, metadata):
-        # A mount that a rescue has ended may be cut off, and still have a valid token. It must not commit objects that
-        # the rescue has lost after this check has found nothing.
-        for mount in (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).ended_mounts:
-            await eviction.evict_session(metadata, mount)
         return await check_filesystem(metadata, grant.stores(cluster), read_data=read_data)
 
 

@@ -75,7 +75,8 @@ class FilesystemRescue:
     def _find_users_of_fenced_stores(self) -> set[str]:
         tables = self._context.tables
         fenced = (entry for each in tables.rescued_volumes if (entry := tables.entries[each]).needs_repair)
-        return {name for volume in fenced for name in find_store_users(tables.filesystems.values(), volume)}
+        in_use = (volume for volume in fenced if not volume.is_deleted)
+        return {name for volume in in_use for name in find_store_users(tables.filesystems.values(), volume)}
 
     def _list_mounts(self, record: FilesystemRecord | FindingRecord) -> tuple[int, ...]:
         """Return the IDs of the mounts that earlier rescues have ended, followed by those of the present mounts."""

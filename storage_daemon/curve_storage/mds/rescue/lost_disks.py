@@ -112,7 +112,10 @@ def _has_bad_replica_without_quorum(context: MdsContext, disk: int) -> bool:
         intact = set(record.members) - ruined - tables.lost
         if not ruined.isdisjoint(processes) and len(intact) <= len(record.members) // 2:
             return True
-    return False
+    # A restore waits for a leader of each copyset that its backup lacks, before it makes a record of it.
+    monitor = context.monitor
+    corrupt = {key for each in processes if each in monitor.servers for key in monitor.servers[each].corrupt}
+    return tables.restore is not None and any(key not in monitor.leaders for key in corrupt - tables.copysets.keys())
 
 
 def _is_reported_member(context: MdsContext, member: int) -> bool:

@@ -32,6 +32,7 @@ from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.rescue.filesystems import FilesystemRescue
 from curve_storage.mds.rescue.survivors import Assessor, Outcome
 from curve_storage.mds.rescue.volumes import VolumeRescue, find_volumes
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import lost_copysets
@@ -65,6 +66,9 @@ class RescueProcedure:
 
     async def accept(self) -> tuple[list[str], list[str]]:
         """Stop reporting the volumes and the file systems that have been rescued, and return their names."""
+        findings = self._context.tables.findings.values()
+        if rescued_pools := [each for each in findings if each.kind == restore_findings.POOL_RESCUED]:
+            await self._context.state.commit(delete=rescued_pools)
         return await self._volumes.accept(), await self._filesystems.accept()
 
     def orders_for(self, chunkserver: int) -> list[Order]:

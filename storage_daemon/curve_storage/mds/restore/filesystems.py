@@ -54,6 +54,8 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         # Each partition lists its live sessions (`mounts`) and its closed ones (`ended`). A mount that has ended in any
         # partition counts as ended.
         ended = {mount for partition in partitions for mount in partition.ended}
+        # The partitions do not know of the mounts that the rescue of an object store has ended.
+        ended.update(record.ended_mounts if record is not None else ())
         alive = {mount for partition in partitions for mount in partition.mounts} - ended
         deletes += [each for each in mounts if each.id in ended]
         puts += [

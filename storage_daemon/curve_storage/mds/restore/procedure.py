@@ -294,10 +294,12 @@ class RestoreProcedure:
         await context.state.commit_in_batches([replace(each, rescued_ms=max(1, context.now_ms())) for each in affected])
 
     def _findings(self) -> list[EtcdRecord]:
-        """Return the findings about chunkservers that seem to be gone."""
+        """Return the findings about rescued pools, and about chunkservers that seem to be gone."""
         context = self._context
         tables = self._context.tables
-        return [
+        # A rescue reports only the data that has a record, and the backup and the survivors may both lack one.
+        rescued_pools = sorted({pool for pool, _ in tables.rescuing})
+        return [restore_findings.pool_rescued(each, tables.pools[each].name) for each in rescued_pools] + [
             restore_findings.chunkserver_gone(record.id, describe_server(record))
             for record in tables.chunkservers.values()
             if record.admin != RETIRED

@@ -20,6 +20,8 @@ LOST_AND_FOUND = "/lost+found"
 VOLUME = "volume_found"
 FILESYSTEM = "filesystem_found"
 DATA_MISSING = "data_missing"
+POOL_RESCUED = "pool_rescued"
+"""The kind of finding that is reported and accepted together with the rescue."""
 MISSING_REMEDY = "Restore a newer backup of the metadata if there is one, or give up that data: curve metadata accept"
 
 
@@ -67,6 +69,14 @@ def pool_found(pool: int, name: str) -> FindingRecord:
     return FindingRecord(
         kind="pool_found", id=pool, message=f"pool {pool} was created after the backup; it is now in use as {name}"
     )
+
+
+def pool_rescued(pool: int, name: str) -> FindingRecord:
+    text = (
+        f"pool {name} was rescued after the backup. A volume, snapshot or file system that was created in between is "
+        "MISSING if the surviving replicas had missed it. Check for it, and restore it from a backup of its data"
+    )
+    return FindingRecord(kind=POOL_RESCUED, id=pool, message=text)
 
 
 def chunkserver_gone(chunkserver: int, name: str) -> FindingRecord:

@@ -179,12 +179,15 @@ class HeartbeatHandler:
         # The copysets with a membership change or leader transfer that involves this chunkserver.
         changing = context.operations.running.keys() & state.replicas.keys()
         changing.update(context.operations.by_target.get(chunkserver, ()))
+        holders = context.monitor.holders
+        leaderless = state.replicas.keys() & context.monitor.leaderless
         # If none of these has changed, the chunkserver has the addresses already.
         versions = (
             context.tables.versions[chunkserver],  # Counts changes to the recorded members of its copysets.
             state.version,  # Counts changes to the set of replicas that it reports.
             context.tables.address_version,  # Counts changes to the address of any chunkserver.
             frozenset(changing),
+            frozenset(holder for key in leaderless for holder in holders[key]),
         )
         if versions == state.address_versions and not full:
             return
@@ -196,8 +199,9 @@ class HeartbeatHandler:
                 peers.update(record.members)
         # A membership change can outlast its operation and is recorded only when it finishes, so include the members
         # that the replicas report.
-        for replica in state.replicas.values():
-            peers.update(replica.voters, replica.learners)
+        for key, replica in state.replicas.items():
+            # The replica may have missed a change, and must still answer the new member that asks for its vote.
+            peers.update(replica.voters, replica.learners, holders[key])
         for key in changing:
             peers.update(context.tables.copysets[key].members)
             peers.add(context.operations.running[key].step.target)

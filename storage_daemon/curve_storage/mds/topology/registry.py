@@ -141,8 +141,8 @@ class TopologyRegistry:
         return Unauthenticated(
             f"the secret does not belong to chunkserver {record.id} (uuid {record.uuid})",
             where=f"chunkserver {record.id}",
-            todo="Its identity file was changed or copied: restore the file, or empty the data directory so that it "
-            "registers as a new chunkserver",
+            todo="If etcd has lost data, do not erase the disk, and restore a metadata backup. Otherwise its identity "
+            "file was changed or copied: restore the file, or empty the data directory to register a new chunkserver",
         )
 
     def is_registered(self, uuid: str) -> bool:
