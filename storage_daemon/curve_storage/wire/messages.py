@@ -2,6 +2,9 @@
 
 Frequent requests, such as chunk I/O and Raft batches, use fixed struct layouts. All others use MessagePack.
 
+A message has a *meta* section with its parameters, and a *payload* with its data. A type that is marked "Replicated"
+goes through the Raft log.
+
 A chunk is a fixed-size piece of a volume, and is stored by one copyset (a Raft group of chunkservers). A cluster token
 is the credential of the daemons, as opposed to a client's token for one volume (see `token`).
 """
@@ -72,6 +75,9 @@ class MessageType(IntEnum):
     # msgpack {group, chunks: [[chunk, volume]], unrestored}; needs a cluster token. Replicated.
     ALLOCATE = 38
     # See `wire.snapshots`. CHANGED_BLOCKS needs the snapshot's token, and the others need a cluster token.
+    # CUT takes and deletes a volume's snapshots, and RELEASE sends the replies to writes that a CUT has delayed. CLONE
+    # allocates chunks that start with a snapshot's contents, and FLATTEN makes them independent of it. RETIRE frees
+    # the current data of chunks after a rollback or a purge. The others are queries.
     CUT = 39
     RELEASE = 40
     CLONE = 41

@@ -1,16 +1,20 @@
 """Serve the reads of clients at the copyset's leader.
 
-A read must see every committed write. The leader's *lease* guarantees that without contacting other members, and
-otherwise a *read barrier* waits until it is true. A read is answered directly in the handler if the lease is valid and
-the data is in the page cache. Only a read that must wait for a barrier, the disk or another replica gets a task.
+A read must see every committed write. While the leader's *lease* is valid, no other leader can have been elected, so
+the leader reads without contacting other members. Otherwise, a *read barrier* confirms the leadership and waits until
+the committed entries are applied. A read is answered directly in the handler if it needs no barrier (`leased`) and the
+data is in the page cache. Only a read that must wait for a barrier, the disk or another replica gets a task.
 
 `request.identity` holds the claims of the client's token, and is None if the server requires no tokens. A handler calls
 `request.reserve_reply` before it reads any data, which limits the memory that unread replies can take.
-`check_chunk` raises an error for another volume's chunk. With `wait=False`, it returns False if that needs the disk.
+`check_chunk` raises an error for another volume's chunk. With `wait=False`, it returns False instead of reading the
+disk to find the chunk's owner.
 
 A *view* is what a read asks for: one of the volume's snapshots, or its PRESENT contents. If the volume has had
 snapshots or is a clone, a view of a chunk is assembled from several files, its *layers*. The *unrestored* blocks of a
 volume that is being restored are still only in the backup, so a read of them is refused.
+
+A volume's *epoch* rises when the volume is attached to another node. A reader with an older epoch is *fenced*: refused.
 """
 
 from time import perf_counter
@@ -87,12 +91,13 @@ class ReadHandlers:
     def _may_read_extents_now(self, group: int, extents: list[Extent]) -> bool:
         """Return whether the leader has a valid lease, and no unapplied committed entry can change these extents.
 
-        Such a write can wait long for its file to be opened, and need not delay all reads of the copyset.
+        A committed write can wait long for its chunk file to be opened. Reads of other chunks need not wait with it.
         """
         if not self._host.lease_valid(group):
             return False
         if not self._host.has_unapplied_commits(group):
             return True
+        # `headers` is None if there are too many entries to inspect.
         headers = self._host.unapplied_commands(group, _MAX_OVERTAKEN_ENTRIES)
         chunks = {chunk for chunk, _seq, _offset, _length in extents}
         return headers is not None and all(writes_only_elsewhere(header, chunks) for header in headers)

@@ -155,6 +155,7 @@ class ReplicaReadHandlers:
         # Every fetch changes the stamp, so there has been none in the meantime if it is still the same.
         if copyset.stamp == stamp:
             copyset.is_stamp_confirmed = True
+            # Reads of chunks with snapshots wait for the log after a fetch too (see `layered_read`). They now need not.
             copyset.confirmed_fetches = copyset.fetches
 
     def _check_stamp(self, request: Request, copyset: Copyset, stamp: int) -> bool:

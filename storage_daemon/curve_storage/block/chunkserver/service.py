@@ -5,6 +5,9 @@ The reads and writes of clients are in `read_handlers` and `write_handlers`.
 `request.identity` holds the claims of the caller's token, and is None if the server requires no tokens. A *read
 barrier* waits until this replica has confirmed that it leads and has applied all committed entries. A *layer* is a file
 with the blocks that were written to a chunk after a snapshot.
+
+A volume's *epoch* rises when the volume passes to another writer. The MDS then sends a *fence*, after which the copyset
+rejects older epochs. A *read lease* promises the writer that no other node writes to the volume for a short time.
 """
 
 from functools import partial
@@ -86,6 +89,7 @@ class ChunkService:
         self._peer_chunks = PeerChunkCache(repairer.has_file)
         offline = OfflineMembers(host.last_notices, copysets.by_group)
         self.space = SpaceNotices(pool, host.notices, copysets.with_deferred_writes, self._peer_chunks, offline)
+        # The Raft host gets this chunkserver's own notice from this function.
         host.notice = self.space.local_notice
         self.revocations = TicketRevocations()
         self.reads = ReadHandlers(self.context, repairer, statistics)
@@ -130,7 +134,10 @@ class ChunkService:
         self._host.submit(meta.group, header, b"", partial(self._on_fenced, request, meta))
 
     def _on_fenced(self, request: Request, meta: FenceMeta, refusal: Any, error: CurveError | None) -> None:
-        """Answer a fence. The fenced writer gets no more read leases, but the MDS must wait for those that it has."""
+        """Answer a fence, with the seconds for which the MDS must wait until the old writer's read leases expire.
+
+        `refusal` is why the state machine has rejected the command, if it has. `error` is why Raft could not commit it.
+        """
         lease_seconds = self._leases.remaining_seconds(meta.group, meta.volume, meta.epoch)
         if refusal is None and error is None and lease_seconds:
             request.reply(b"", _encode(FenceReply(lease_seconds)), flush=True)
@@ -174,6 +181,8 @@ class ChunkService:
         # `owner` returns 0 if it is unknown.
         own = [chunk for chunk in meta.chunks if copyset.owner(chunk) in (0, meta.volume)]
         self.context.copyset(meta.group)  # The replica may have been removed in the meantime.
+        # A *tombstone* records a deleted volume, so that late requests for it are rejected. The command also lists the
+        # oldest surplus tombstones, so that all replicas forget the same ones.
         header, payload = commands.delete_volume(meta.volume, own, copyset.writers.expired_tombstones())
         self._host.submit(meta.group, header, payload, partial(reply_to_mutation, request))
 
@@ -199,6 +208,7 @@ class ChunkService:
         identity = request.identity
         if identity is None or identity.cluster:
             return
+        # Only a cluster token may name a layer file directly.
         if is_layer(chunk):
             raise not_allocated_error(chunk, identity.number)
         for volume in (copyset.allocations.volumes.get(chunk, 0), copyset.owner(chunk)):
@@ -208,7 +218,7 @@ class ChunkService:
     def fetch(self, request: Request) -> None:
         """Handle another replica's request for checksum-verified blocks, which it needs for a repair.
 
-        See `FetchRequest`.
+        The reply's header has a 4-byte checksum for each block, and its payload is the data. See `FetchRequest`.
         """
         self.context.spawn(request, self._fetch(request, decode(FetchRequest, request.meta)))
 
@@ -252,6 +262,8 @@ class ChunkService:
                 raise Corruption(
                     f"cannot supply data for a repair: blocks {bad[:8]} are bad on this replica too", where=where
                 )
+            # An `unlogged` chunk has data that the Raft log cannot restore, such as repaired blocks. `ensure_durable`
+            # has synced those, so the chunk is still listed only if it has been repaired again since.
             if meta.durable and meta.chunk in copyset.chunks.unlogged:
                 raise Unavailable(
                     "cannot confirm that the blocks are durable: the chunk is being repaired on this replica",

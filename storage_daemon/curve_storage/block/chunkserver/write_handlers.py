@@ -10,6 +10,9 @@ header, `meta`, the pair (`epoch`, `generation`) identifies the writer, `seq` nu
 oldest one that it still waits for. `sn` is the volume's snapshot sequence number, which each snapshot raises.
 
 After a snapshot or in a clone, a write may go to a *layer*, a sparse file on top of the chunk's ordinary file.
+
+A chunk's *owner* is the volume that first wrote it, and no other volume may change it. The owner is stored in the
+header of the chunk's file. If that is not in memory, a task reads it and then runs the request's handler again.
 """
 
 from collections.abc import Callable
@@ -199,6 +202,7 @@ class WriteHandlers:
         for chunk, seq, offset, length in extents:
             check_extent(offset, length, CHUNK_SIZE)
             _check_sequence(meta.volume, seq, meta.low)
+            # This raises if the chunk belongs to another volume, and returns False if its owner is not known yet.
             if not self._context.check_chunk(copyset, chunk, meta.volume, wait=False):
                 unchecked.append(chunk)
         if unchecked:
@@ -288,8 +292,9 @@ class WriteHandlers:
                 if copyset.chunks.is_closed(meta.chunk) and not is_prefetched:
                     self._open_file_and_retry(prefix, meta, request)
                     return
-                # `fstrim` discards all free space again and again, which must not look like a change to backups. The
-                # command is still needed, because it fences older writers and late duplicates of this request.
+                # `fstrim` discards all free space again and again, which must not look like a change to backups. A
+                # range without data therefore gets a command of length 0. That command is still needed, because it
+                # fences older writers and late duplicates of this request.
                 if self._has_no_data(copyset, meta):
                     command = meta._replace(length=0)
             self._host.submit(meta.group, prefix + command.pack(), b"", partial(self._on_discarded, request, meta))

@@ -20,9 +20,9 @@ A read must not return older data than a request that ended before it began. Thr
 
 3. A replica's files can be ahead of its applied entries, after a restart, a Raft snapshot or a repair. Say it is at 100
    and repairs A from a peer at 120. A read sees A as of 120, but once entry 110 rewrites A, the next sees older data.
-   Each such event therefore changes the replica's *stamp*, a random number. To a read with another stamp, it replies
-   with its own and no data. Only then does the client request a new index, which is thus at least 120. One requested
-   earlier could predate the repair. The client starts with the stamp 0, which no replica has.
+   Each such event therefore changes the replica's *stamp*, a random number that every read must quote. If the stamps
+   differ, the replica replies with its new stamp and no data. The client then discards its index, which could predate
+   the repair, and requests a new one, which is at least 120. The client starts with the stamp 0, which no replica has.
 
 A small read never waits for a read index, because the leader could answer the read itself in that time. It goes to the
 leader, and the index is renewed in the background. A client without a read lease needs a new index for each read, so
@@ -194,7 +194,7 @@ class NearestReads:
             batch = _NearBatch(route, index)
             batch.add(request)
             data = await self._send_and_wait(batch)
-            # Another attempt can help only if the stamp has changed.
+            # Another attempt can help only if the stamp has changed, in which case `_accept` has replaced the index.
             if data is not None or self._indexes.get(route.group) is index:
                 return data
         return None
@@ -225,6 +225,7 @@ class NearestReads:
             if index.covers(request.chunk, request.offset, request.length, now):
                 self._queue(route, index, request)
                 return True
+        # A large read is worth waiting for a new index, or for the copyset's members if they are not known yet.
         if request.length >= LARGE_READ_BYTES and (index is not None or not route.members):
             return False
         self._start_at_leader(route, request, now)
@@ -290,7 +291,8 @@ class NearestReads:
         if self._calls.fatal_error is not None:
             return None
         if not member_id:
-            # No request fails when a replica returns to this node, so nothing else would reveal it.
+            # The copyset once had a replica on this node or in its zone, and now has none (`route.near` is empty). If
+            # one returns, no request fails, so only fetching the members again from time to time reveals it.
             has_lost_near_replica = not route.near and route.group in self._indexes
             if has_lost_near_replica and now - route.refreshed_at > MAX_ROUTE_AGE_SECONDS:
                 self._calls.refresh_route(route)
@@ -338,7 +340,8 @@ class NearestReads:
         task = self._renewals.get(index)
         if task is None:
             index.begin_renewal()
-            # These may be committed only after the leader has chosen the new index.
+            # Writes and discards in flight may commit after the leader has chosen the new index, so it must not cover
+            # their blocks.
             for mutation in self._mutations.values():
                 if mutation.group == route.group:
                     index.touch(mutation.chunk, mutation.offset, mutation.length, self._monotonic())

@@ -12,6 +12,9 @@ which gets a lone write at once. The other follower's message is *held* until th
 - Any other message is sent to that follower, such as a heartbeat, a large write, or the commit index that it needs in
   order to serve a read. The held messages go first, so that the order is kept.
 
+At times no follower is preferred. A lone write is then a *race*: it goes to both followers at once, and
+`follower_choice` learns which of them acknowledges it first.
+
 To Raft, this is only a delay in the network. It does not change what counts as committed.
 """
 
@@ -180,8 +183,10 @@ class AppendBatcher:
             return False
         log = group.raft.log
         membership = log.membership
+        # `outgoing` has the old voters during a membership change.
         has_three_voters = len(membership.voters) == 3 and not membership.outgoing and not membership.learners
-        # The target of a leadership transfer must have the whole log.
+        # `append.index` is the index before the new entries, so all earlier entries must be committed. Nothing is held
+        # during a leadership transfer, because its target must have the whole log.
         return has_three_voters and log.commit == append.index and not group.raft.leadership.transfer.to
 
     def _choice_between(self, first: int, second: int) -> FollowerChoice:

@@ -1,8 +1,11 @@
 """The engine's state for one local replica, and the listener to which the engine reports results.
 
-The *engine* runs all Raft groups of one server. A state machine may offer it two helpers. `payloads` stores large
-payloads outside the WAL, and the `overwrite_gate` then holds back any command that could overwrite an uncommitted one.
-`prefetcher` reads from the disk in advance, so that applying an entry does not block the event loop.
+The *engine* runs all Raft groups of one server, which share one write-ahead log (WAL). A *checkpoint* makes a state
+machine's data durable, so that the WAL can discard the applied entries. A state machine may offer two helpers:
+
+- `payloads` writes the data of a large command straight to its final place, such as a chunk file, instead of the WAL.
+  The `overwrite_gate` then holds back any command that could overwrite that data before its entry is committed.
+- `prefetcher` reads from the disk in advance, so that applying an entry does not block the event loop.
 """
 
 from collections import deque
@@ -113,7 +116,7 @@ class Group:
         self.checkpointing = False
         self.checkpointed_at = 0.0
         self.waiting_bytes = 0
-        """Bytes of unfinished proposals. They keep old WAL segments in use, unless small enough to be copied out."""
+        """Bytes of unfinished proposals. The host limits them, because uncommitted entries keep WAL space in use."""
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -128,6 +131,7 @@ class Group:
         # A former leader holds nothing back, so that its proposals fail at once.
         if gate is not None and raft.role is Role.LEADER:
             count = 0
+            # The gate stays closed until the entries of earlier leaders are committed, because it does not know them.
             if gate.open(raft):
                 first_index = raft.log.last + 1
                 for proposal in queue:
@@ -156,6 +160,7 @@ class EngineListener(Protocol):
     def hold_until_loaded(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the Raft messages that must wait until placeholders have been loaded, and return those to send now.
 
+        A *placeholder* stands in an append for an entry that is no longer in memory, and must be read from the disk.
         This is called only while `GroupLog.has_placeholders` is set, which the listener clears.
         """
         ...

@@ -70,7 +70,11 @@ class Disk(Protocol):
 
 
 class RealFile:
-    """A `DiskFile` on the local file system. All files of a WAL share `direct`."""
+    """A `DiskFile` on the local file system.
+
+    All files of a WAL share `direct`, which writes with O_DIRECT. It keeps a copy of the last page that it has written,
+    because its next write usually begins in that page. Any other write must therefore call `forget_last_page`.
+    """
 
     def __init__(self, path: Path, direct: DirectIoWriter) -> None:
         self._direct = direct
@@ -122,6 +126,8 @@ class RealFile:
 
     def write_synced(self, offset: int, buffers: Sequence[Buffer]) -> None:
         size = sum(len(buffer) for buffer in buffers)
+        # Large writes bypass the page cache, because the WAL is rarely read. `_write_directly` returns False if the end
+        # is not aligned to a page or the file system refuses, and all the data must then be written again below.
         if size >= MIN_DIRECT_BYTES and self._write_directly(offset, buffers):
             self.sync()
             return

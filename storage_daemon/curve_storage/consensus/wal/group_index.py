@@ -3,7 +3,8 @@
 The WAL is a sequence of segment files in which the records of all groups are interleaved. An entry's *position* is its
 segment and its offset there. It changes if the entry is *relocated*: copied to the end of the WAL, so that a few
 entries that are still needed do not keep an old segment in use (see `relocation`). The *base* is the last entry that
-has been discarded. An *external* entry has its payload outside the WAL.
+has been discarded. An *external* entry has its payload outside the WAL. A *placeholder* stands for an entry
+in an append to a follower, so that Raft need not wait for the disk. The host reads the real entry before it sends that.
 
 Terms are kept as *runs* of consecutive entries with the same term: the runs (5, 2) and (9, 3) mean that the entries 5
 to 8 have term 2, and all later ones term 3. `configs` has the memberships with the indexes of their entries, oldest
@@ -11,8 +12,9 @@ first. Its first item is never removed by a truncation, so that some membership 
 
 Old segments are *reclaimed* once the state machine's checkpoints cover their entries. Each segment therefore begins
 with a *state record* for every group (see `state` and `load`). Recovery takes the last index in the oldest state record
-as the base, and replays the later records. It can thus meet a truncation or a relocated copy at or below the base.
-Both can move the base back. That is how relocated copies bring back the needed entries of a reclaimed segment.
+as the base, and replays the later records. It can thus meet a truncation or a relocated copy at or below the base,
+and both can move the base back. For example, the entries 8 to 10 were relocated and their old segment was reclaimed.
+Recovery starts with the base 10, then meets the copies, and moves the base to 7 (see `take_copies`).
 """
 
 from array import array
@@ -386,7 +388,7 @@ class GroupLog:
                 break
             entry = self._read_one(index, self._positions[at], self._lengths[at])
             if entry.kind == EXTERNAL:
-                # The limits on applying and on checkpoints apply to the real payload.
+                # The record is small, but the limits on applying and on checkpoints must count the external payload.
                 entry.size = len(entry.header) + payload_length(entry)
                 total += entry.size
                 if entries and total > max_bytes:

@@ -75,6 +75,7 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> RecoveredLog:
 
 def _repeat_seal(previous: LiveSegment, newest: LiveSegment) -> None:
     """Seal the segment before the newest, because a crash may have come before its seal was durable."""
+    # A SEGMENT record says where the previous segment ends. This is None if it is damaged, or after a gap.
     end = newest.end_of(previous)
     if end is not None:
         previous.file.write_synced(end, [pack_seal(previous.identity.sequence, previous.identity.salt)])
@@ -89,6 +90,7 @@ def _classify_files(files: list[DiskFile]) -> tuple[list[LiveSegment], list[Disk
         reader = SegmentReader(file)
         record = reader.header(0, None)
         if record is not None and record.type == SEGMENT:
+            # In a SEGMENT record, the field `position` is the offset at which the previous segment ends.
             live.append(LiveSegment(SegmentIdentity(record.segment, record.salt), file, record.position))
         elif _starts_with_zeros(reader):
             free.append(file)
@@ -191,7 +193,8 @@ def _has_complete_start(newest: LiveSegment) -> bool:
     It was if the group state records at its start are all intact, or are known to have been synced.
     """
     if newest.previous_end is None:
-        # A headless file counts as a segment only if a later batch proves that its start was synced.
+        # Only a headless file lacks `previous_end`. It counts as a segment only if a later batch proves that its start
+        # was synced.
         return True
     reader = SegmentReader(newest.file)
     first = reader.header(0, newest.identity)

@@ -79,10 +79,11 @@ class SharedLog(ReclaimingAppender):
         if self.segments:
             self._current = self.segments[-1]
             self._durable_sequence = self._current.sequence
-        # A segment gets a last record, its *seal*, once it has a successor. If the newest one is sealed, appending to
-        # it would overwrite the evidence that its successor was lost. A new segment instead begins with the state of
-        # every group, which includes that the group is corrupt. It skips the number of the lost one, so that later
-        # starts find the loss too, in case this one ends before the server has acted on it.
+        # A segment gets a last record, its *seal*, once it has a successor. If the newest segment is sealed, its
+        # successor was therefore lost (`is_end_lost`). Appending would overwrite the seal, so a new segment is started.
+        # That segment begins with the state of every group, including the mark that the group is corrupt.
+        # Its number leaves a gap: if segment 7 is sealed and 8 is lost, it gets 9. Later recoveries then find the loss
+        # too, even if this process exits before the server has acted on it.
         if not self.segments or recovered.is_end_lost:
             if not self.pool.free:
                 self.pool.prepare(beyond_limit=True)

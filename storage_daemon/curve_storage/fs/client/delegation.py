@@ -1,8 +1,10 @@
 """The state of one file's delegation in the mount that uses it.
 
-A mount may *stage* writes, that is, acknowledge them while they are only on the node's disk, only while it has the
-file's delegation. No other mount can then read the file without recalling it. Without the delegation, each write is
-committed before it returns. See `fs.metadata.ops.delegations` for the metaserver's side.
+A *delegation* is a right that the metaserver grants to one mount of a file at a time. The holder may *stage* writes,
+that is, acknowledge them while they are only on the node's disk. Without the delegation, each write is committed at the
+metaserver before it returns. Another mount that needs the file *recalls* the delegation, and the holder then commits
+its writes and *returns* it. The metaserver *revokes* the delegation of a holder that is out of contact or does not
+answer a recall. See `fs.metadata.ops.delegations` for the metaserver's side.
 
 *Delayed writes* are the staged writes, and the changed pages of mappings after a *deferred unlock*: the release of an
 exclusive lock that has left the write-back of those pages to the next recall.
@@ -54,8 +56,8 @@ class Delegation:
         is_recalled: Whether a recall is being handled.
         returns_in_progress: The number of requests that are returning the delegation.
         paused_until: The time before which it is not requested.
-        requesting: Held during `AcquireDelegation`. That says whether the mount has delayed writes, so none may be
-            added until it has been answered.
+        requesting: Held while an `AcquireDelegation` request is in progress. The request states whether the mount has
+            delayed writes, so the mount may add none until the reply has arrived.
         deferred_unlocks: The number of deferred unlocks since the pages of mappings were last written back.
         locks: The file's locks, or None if the metaserver manages them.
     """

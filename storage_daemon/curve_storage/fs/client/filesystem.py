@@ -8,6 +8,9 @@ Every later read on any mount sees a write that has returned. A write is staged 
 which other mounts must recall before they use the file (see `delegation`). A commit returns only when the other mounts
 that have the file open have dropped their pages (see `page_cache`).
 
+The next holder of a file lock must also see writes through memory mappings, so releasing an exclusive lock makes the
+kernel write back the changed pages. Under the delegation, that is left to the next recall. This is a *deferred unlock*.
+
 A *handle* is the number by which the kernel refers to an open file. Methods raise OSError for errors that an
 application should see, and CurveError for all others.
 
@@ -145,13 +148,14 @@ class Filesystem:
         """The inode after this mount's last change. It overrides older replies that were in flight during a close."""
         # These threads wait for directory locks, whose holders may be waiting for the threads of `pages`.
         self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
+        # Take over what an earlier data process has left: first its staged writes, then its open files.
         for ino, staging_files in staging.load_all(self._staged, objects.stores.get_cipher()).items():
             self._get_open_file(ino).staging_files = staging_files
             for each in staging_files:
                 if each.last_append_id:
                     self.handles.on_inherited_append(ino, each.last_append_id)
         for ino, handles in self.handles.by_inode.items():
-            # The kinds of the locks that an earlier data process has acquired are not recorded.
+            # Only the owners of its locks are recorded, so assume that each has an exclusive flock and fcntl lock.
             owners = {(owner, is_flock) for each in handles.values() for owner in each for is_flock in (False, True)}
             file = self._get_open_file(ino)
             file.exclusive_owners = owners
@@ -331,7 +335,8 @@ class Filesystem:
             if flags & (os.O_DIRECT | os.O_APPEND):
                 await file.content.refresh()
             elif file.content.inode is None and ino in self.handles.by_inode:
-                # An earlier data process has opened the file. The read has locked pages, so it must not wait.
+                # An earlier data process has opened the file, so its inode is not known yet. The kernel has locked the
+                # pages for this read, so it must not wait for the recall of another mount's delegation.
                 await file.content.refresh(no_recall=True)
             return await file.read(offset, size)
 
@@ -448,6 +453,7 @@ class Filesystem:
 
     def _stage_now(self, file: OpenFile, offset: int, data: memoryview, append_id: int | None) -> bool:
         if append_id is not None:
+            # The caller has chosen the offset before its waits, during which the file may have changed.
             is_at_end = offset == file.local_view(file.content.known_inode()).size
             if not (is_at_end and offset + len(data) <= MAX_INT64 and self._may_stage_append(file)):
                 return False
@@ -502,8 +508,10 @@ class Filesystem:
     async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""
         with self.using(ino) as file:
-            # The commit also returns the delegation, unless more writes are likely. A shell, for example, closes the
-            # original descriptor of a redirection before anything has been written. A mapping outlives close(2).
+            # Keep the delegation if more writes are likely, and otherwise return it with the commit. They are likely:
+            # - If nothing is staged. A shell closes the original descriptor of a redirection before the first write.
+            # - After a deferred unlock, because a mapping outlives close(2).
+            # - If another handle can write.
             if not file.staging_files or file.delegation.deferred_unlocks or self._has_other_writer(ino, handle):
                 await file.flush()
             elif (failure := await file.return_delegation(is_contended=False)) is not None:
@@ -643,9 +651,11 @@ class Filesystem:
         under a delegation it is left to the recall.
         """
         with self.using(ino) as file:
+            # Each item is (owner, is_flock). Forget the owners that no longer have any lock on the file.
             owners = {each for each in file.exclusive_owners if self.handles.has_locked(ino, each[0])}
             file.exclusive_owners = owners
             if owners and self.may_be_mapped(ino):
+                # `acquire_delegation` here confirms that the metaserver has not revoked the delegation.
                 if file.is_delegated and await file.acquire_delegation() and not file.delegation.is_recalled:
                     self._set_deferred_unlocks(file, file.delegation.deferred_unlocks + 1)
                 else:

@@ -12,6 +12,10 @@ handles have been closed.
 A handle's error fails its next write once, and fails every fsync, so that merely repeating the fsync cannot suggest
 that the data is safe. It is cleared when an fsync has reported it and the application then writes or truncates.
 
+A mount can *stage* a write, that is, acknowledge it while it is only in a *staging file* on the node's disk. It does so
+only while the metaserver has *delegated* the file to it. The mount may then also grant the file's locks by itself
+(*local locks*), and an unlock may postpone the write-back of the changed pages of the file's memory mappings.
+
 The records are:
 
 - `_OPENED` and `_RELEASED` add and remove a handle.
@@ -126,7 +130,11 @@ class HandleTable:
             self._append(_DEFERRED_PAGES, 0, ino, int(is_deferred))
 
     def on_inherited_append(self, ino: int, request_id: int) -> None:
-        """Record an append in a staging file, which may be gone if the kernel resends it to yet another process."""
+        """Record the FUSE request ID of an append that this process has found in a staging file at its start.
+
+        If the kernel resends that request, the data must not be appended twice. The ID is logged because this process
+        may be replaced too, and the staging file may be gone by the time the next process receives the request.
+        """
         self._append(_INHERITED_APPEND, 0, ino, request_id)
 
     def _append(self, kind: int, handle: int, ino: int, value: int) -> None:

@@ -1,9 +1,15 @@
 """Grant the locks of a busy file inside the mount that has its delegation, as in NFSv4.
 
+A file's *delegation* lets one mount keep changes to the file on its own node. Another mount must *recall* it
+before it can read the file. `fs.client.locks` calls this module, and `fs.metadata.ops.locks` is the server side.
+
 SQLite changes its locks nine times in each transaction, and each change at the metaservers is a Raft command. A mount
-that makes many lock requests on a file therefore acquires its delegation, and takes over its locks. These *local* locks
-are like staged writes: the mount sends them back before it returns the delegation, and otherwise after LOCAL_SECONDS.
-`fs.metadata.ops.locks` is the server side.
+that makes many lock requests on a file therefore acquires its delegation, and then (see `_manage_locks`):
+
+1. It takes over the file's table of locks with `TakeLocks`. Lock requests wait meanwhile.
+2. It grants and releases these *local* locks by itself. The metaserver refuses its lock requests with EALREADY.
+3. It sends the table back with `ReturnLocks`, and requests wait again. That happens after LOCAL_SECONDS, or earlier
+   if `table.end()` is called. The locks are always returned before the delegation.
 
 Each table of local locks has a file in the mount's state directory, from which the next data process returns it after a
 crash. It is empty until a lock has changed, and then has the length (u32) and the CRC32C (u32) of the encoded table,
@@ -200,6 +206,7 @@ class LocalLocks:
             with suppress(OSError, CurveError):
                 await file.acquire_delegation()
             is_wanted = self._activities.get(ino) is activity and self._now() >= activity.paused_until
+            # `may_stage` means that this mount has a valid delegation.
             if is_wanted and file.may_stage and file.delegation.locks is None:
                 table = file.delegation.locks = LocalLockTable()
                 try:
@@ -223,6 +230,7 @@ class LocalLocks:
             self._pause(ino)
             await self._send_return(ReturnLocks(ino))
         elif reply.held is None:
+            # The metaserver keeps the locks, for example because another mount holds one or a request waits for one.
             self._pause(ino)
             self._remove_file(ino)
         else:
@@ -234,7 +242,8 @@ class LocalLocks:
         """Let lock requests use a table until a monotonic time, or until it is ended."""
         if table.ending.is_set():
             return
-        # Unlike the timer, this also stops a process that was frozen from using the locks after their revocation.
+        # `_find` checks this time for each request. The timeout below is not enough: a process that was frozen could
+        # serve a request before the timeout fires, although the locks have been revoked.
         table.valid_until = until
         # Wake the requests that wait for the table. Later ones wait on the same event for the return.
         table.changed.set()

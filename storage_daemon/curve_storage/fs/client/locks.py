@@ -3,13 +3,16 @@
 Locks also make data visible across mounts. Before a lock is released, the writes that are still only on this node are
 sent: those *staged* on its disk, and those in the *journals*. After one is acquired, the kernel drops outdated pages.
 
-A *database lock* (see `fs.protocol.database_locks`) also protects the database's other files, so their staged writes
-are sent before it is released.
+A *database lock* is the lock on one byte of a lock file that SQLite in WAL mode and LMDB hold while a database is open.
+Only one mount at a time gets it (see `fs.protocol.database_locks`). It also protects the database's other files, so
+their staged writes are sent before it is released.
 
-The metaserver keeps the locks, and queues the blocking requests that have to wait (see `lock_waiters`). Under a file's
-delegation, the mount may grant them by itself instead. `LocalLocks` hides that from this module.
+The metaserver keeps the locks, and queues the blocking requests, the *waiters* (see `lock_waiters`). When a lock is
+free, it is the *turn* of a waiter to request it again, and later requests fail with WAITER_FIRST. A mount that has a
+file's *delegation*, the right to keep changes to it on its own node, may grant the file's locks by itself instead.
+`LocalLocks` hides that from this module.
 
-A *handle* identifies an open file description. The *owner* of a lock is the kernel's ID for one of those or a process.
+A *handle* identifies an open file description. A lock's *owner* is the kernel's ID for a description or a process.
 A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
 """
 
@@ -98,8 +101,9 @@ class LockManager:
     async def _set_lock(self, command: SetLock) -> Inode | None:
         """Request a lock, and return the file's inode if a metaserver has sent it.
 
-        If LMDB cannot get the exclusive database lock, it takes the shared one and trusts the lock file's content. That
-        content is outdated if the other mount has failed in between, so both requests must be refused.
+        If LMDB cannot get the exclusive database lock, it requests the shared one next, and trusts the lock file's
+        content. If the other mount fails between the two requests, the metaserver would grant the second although that
+        content is outdated. An owner whose exclusive request was refused is therefore refused the shared one too.
         """
         lock = command.lock
         refused = self._refused_owners.get(command.ino)
@@ -196,6 +200,7 @@ class LockManager:
         """
         if not self._handles.is_open_on_locked_file(ino, handle):
             return
+        # This is the set of owners that may hold locks through the handle. If it is empty, no lock is released.
         if self._handles.by_inode[ino][handle]:
             await self._send_writes(ino, None)
         else:
@@ -226,7 +231,8 @@ class LockManager:
         """
         with self._filesystem.using(ino) as lock_file:
             inode = lock_file.content.inode
-        # A data process does not know the inodes of the files that it has taken over. Such a file may be any of them.
+        # An inode is None if the file was opened under an earlier data process. Such a file may be a database's lock
+        # file, and may be in any quota directory. Otherwise `byte` is the database lock's offset, if it is a lock file.
         if inode is not None:
             byte = database_locks.locked_byte(inode)
             if byte is None or (released is not None and not released.start <= byte <= released.last):

@@ -11,7 +11,8 @@ dirty pages after a writeback error. They are never retried, because by then ano
 A *staging file* holds acknowledged writes on the node's disk (see `data.staging`). A *slice* is a range of the file
 whose data is either in objects or *inline*, in the metadata. To *commit* slices is to add them to the inode with a
 `Write` command. One command takes only a limited *batch* of ranges, so a staging file may need several. Under a write
-lease, a small staging file is instead *journaled*: the metadata client takes its data and uploads it later.
+lease, which lets this mount change the inode locally, a small staging file is instead *journaled*: the metadata client
+takes its data and uploads it later.
 
 A staging file has three measures. For example, after the same 4 KiB of the file have been written twice:
 
@@ -22,9 +23,14 @@ A staging file has three measures. For example, after the same 4 KiB of the file
 Each staged write has a checksum, which is *verified* when the data is read for a commit. The application's reads are
 *unverified*, because they may want only a part of a write. So is the copy to the disk cache that follows a commit.
 
-Writes are staged only while the mount has the file's *delegation* (see `delegation`). If that is revoked and
-another mount changes the file, their flush fails. Staged appends assume the file's present size, but are committed with
-`Append`. They thus overwrite nothing, and succeed even then.
+Writes are staged only while the mount has the file's *delegation*, the exclusive right to delay writes to it and to
+grant its locks locally (see `delegation`). Another mount that needs the file *recalls* the delegation, and this mount
+then flushes and *returns* it. If this mount does not answer, the delegation is *revoked*. Once another mount has then
+changed the file, the flush of the staged writes fails. Staged appends still succeed: they are committed with `Append`,
+which puts them at the actual end of the file, so they overwrite nothing.
+
+*Delayed writes* are the staged writes, and the dirty mmap pages after a *deferred unlock*. That is the release of an
+exclusive file lock that has left the write-back of those pages to the next recall.
 
 `Inode.version` grows by one with each change of the content.
 """
@@ -182,8 +188,9 @@ class OpenFile:
         if reply.inode is not None:
             self._record_change(reply.inode, is_in_page_cache=False)
             self.delegation.on_confirmed(requested_at)
-        # EBUSY means that the delegation was granted, but must be returned because another mount has the file open. A
-        # write cannot wait for mapped pages to be written back, so if there are any, that mount must recall it.
+        # EBUSY means that the delegation was granted, but must be returned because another mount has the file open.
+        # After a deferred unlock, mapped pages would have to be written back first, and a write cannot wait for that.
+        # This mount then keeps the delegation until the other mount recalls it.
         elif reply.errno and not self.delegation.deferred_unlocks:
             await self.return_delegation(is_contended=True)
         else:
@@ -208,7 +215,8 @@ class OpenFile:
                 await self.flush()
             except (OSError, CurveError) as error:
                 failure = error
-            # A commit has returned the delegation, if there was anything to commit.
+            # The last command of the flush normally returns the delegation too (see `_returned_by`). A separate
+            # command is needed if it has not, for example because nothing was staged.
             if self.is_delegated or (is_contended and not was_delegated):
                 # The file may have been deleted, or the mount may have ended.
                 with suppress(OSError, CurveError):
@@ -222,6 +230,7 @@ class OpenFile:
 
     def _returned_by(self, staging_file: StagingFile) -> int:
         """Return the session ID if a staging file's last command also returns the delegation, and otherwise 0."""
+        # `locks` is None once the metaserver manages the file's locks again, which must precede the return.
         is_last = staging_file is self.staging_files[-1] and self.delegation.locks is None
         return self._metadata.session if is_last and self.delegation.returns_in_progress else 0
 

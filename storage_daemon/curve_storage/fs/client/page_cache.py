@@ -16,7 +16,20 @@ are current. `postpone_drop` hides such an mtime from it for a while.
 The kernel pads the last page of a file with zeros. If the file grows while that page is cached, readers get the padding
 as content. The pages must therefore be dropped before the kernel learns of a larger size that it did not write itself.
 
-A *handle* is the number by which the kernel refers to an open file.
+A *handle* is the number by which the kernel refers to an open file. A *delegation* lets one mount acknowledge writes to
+a file and *stage* them locally, before it commits them to the metaserver. To *recall* it is to make that mount commit
+them and give it up. `file.local_view` returns the inode with the size and times that include the staged writes.
+
+The fields of a file's `kernel_view` are:
+
+    version          the version of the cached pages, once `drop` has finished
+    size             the size that the kernel was last given
+    is_size_exact    the kernel is known to have the present size
+    is_initialized   the kernel has certainly dropped any outdated pages from before the open
+    drop             the newest task that drops the pages, or None once it has finished
+    is_drop_queued   that task has not begun to drop them, so it will cover a further change too
+    postponements    how many more times `postpone_drop` may hide the mtime
+    reads, writes    the kernel's requests that use the pages and have not been answered
 """
 
 import asyncio
@@ -234,6 +247,8 @@ class PageCache:
         view = file.kernel_view
         if earlier is not None:
             await asyncio.wait([earlier])
+        # The kernel adopts the size in a SETATTR reply even if it has a newer one. Such replies must be processed
+        # first, or they would undo the raising of the size.
         await view.wait_until_size_can_be_raised()
         view.is_drop_queued = False
         try:
@@ -255,10 +270,11 @@ class PageCache:
 
     def _drop_and_extend(self, ino: int, size: int, has_shrunk: bool) -> None:
         self.kernel.invalidate_pages(ino)
-        # Dropping the pages makes the kernel discard a reply that carries the new size.
+        # Dropping the pages makes the kernel discard a reply that carries the new size, so set the size directly.
         self._extend(ino, size)
         if has_shrunk:
-            # That has left an empty last page. Read-ahead would skip it, and so take its end for that of the file.
+            # Setting the size has left an empty last page in the cache. The kernel's read-ahead would skip that page,
+            # and so take the page's end for the end of the file.
             self.kernel.invalidate_range(ino, size - 1, size)
 
     async def extend_size(self, ino: int, size: int) -> None:
@@ -357,7 +373,8 @@ class PageCache:
         file = self._files.get(ino)
         if file is None or not (file.kernel_view.postponements and file.kernel_view.is_size_exact):
             return None
-        # Only the delegation shows, without a request, that no other mount has changed the file.
+        # `may_stage` means that this mount has a valid delegation. Nothing else shows, without a request, that no other
+        # mount has changed the file.
         if not (file.may_stage and self.is_current(ino)):
             return None
         file.kernel_view.postponements -= 1

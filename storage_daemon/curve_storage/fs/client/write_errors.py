@@ -84,12 +84,16 @@ class WriteErrors:
         return inos
 
     async def raise_for_new_name(self, ino: int) -> None:
-        """Raise the error of a file that is about to be published, because many programs ignore the result of close."""
+        """Raise the error of a file that is about to be renamed or linked.
+
+        Many programs ignore the result of close, and would otherwise replace a good file with an incomplete one.
+        """
         await self.record_rejected_journal(ino, wait=False)
         handles = self._handles
         if error_number := handles.inode_errors.get(ino):
             raise OSError(error_number, os.strerror(error_number))
-        # Somebody else's fsync or truncation does not tell the writer.
+        # An fsync or a truncation through another handle may have cleared record 2. The program that has written the
+        # file has not seen the error then, unless a write or an fsync on its own handle has failed.
         for handle in handles.by_inode.get(ino, ()):
             if may_write(handle) and handle not in handles.failed_write:
                 self.raise_for_close(handle)

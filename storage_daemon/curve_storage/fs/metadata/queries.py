@@ -3,7 +3,8 @@
 A mount also runs `execute_in` on its local copy of the inodes for which it holds a *write lease*, the exclusive right
 to change them locally. The metaserver's copy of such an inode may be out of date. `Partition.inode` and
 `Partition.find` therefore raise a conflict, after which the client recalls the lease and asks again, whereas
-`Partition.peek` ignores it.
+`Partition.peek` ignores it. The reply reports such a conflict in `leased`. A reply with an inode also causes a conflict
+if another mount has the file's *delegation*, the right to acknowledge writes before it sends them.
 
 A *slice* is the record of one written range of a file, within a *chunk* of 64 MiB. A *referral* is an entry of the root
 directory whose inode is in another partition, where the client repeats its request.
@@ -140,6 +141,8 @@ def execute(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
             "the mount has ended or was released", where=f"mount {header.session:x}", todo="Mount the file system again"
         )
     reply = execute_in(partition, query)
+    # With `no_recall`, the sender accepts the committed state. It has the file open, and the holder of the lease or the
+    # delegation may be waiting for it, so it must not wait for that holder in turn.
     if isinstance(query, (GetInode, GetSlices)) and query.no_recall:
         return reply if reply.leased is None else _execute_despite_lease(stored, header, query)
     # Maintenance works on the committed content, and need not recall a delegation.
@@ -152,7 +155,7 @@ def execute(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
 
 
 def _execute_despite_lease(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
-    """Answer a query about an inode that another mount has leased from its committed state."""
+    """Answer a query from the committed state of an inode, although another mount has leased that inode."""
     reply = execute_in(Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_ALL_LEASES), query)
     if isinstance(reply, InodeReply):
         reply.is_leased_elsewhere = True

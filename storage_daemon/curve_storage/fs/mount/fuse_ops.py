@@ -15,6 +15,10 @@ The kernel caches names and attributes. A handler that returns any follows these
 
 A mount whose kernel may have cached an inode delays other mounts' changes until it has dropped it. `uncached=True` in a
 query tells the metaserver that the kernel will not cache this reply, so that nobody waits on its account.
+
+To *stage* a write is to acknowledge it while it is only on this node's disk, and to *commit* it later. A mount may do
+that only while it has the file's *delegation*, which another mount must recall before it reads the file.
+`self._files.pages` makes the kernel drop its cached pages of a file when they are outdated.
 """
 
 import errno
@@ -207,7 +211,8 @@ class FilesystemOperations(Operations):
             if not or_open:
                 raise
             raise _error(errno.ESTALE) from None
-        # While the reply was on its way, the mount could not tell that an invalidation was for this file.
+        # The mount learns the inode number only from the reply, so it may have missed an earlier notice that another
+        # mount has changed the file. Fetch the inode again, unless a delegation or the cache's state rules that out.
         if not (inode.delegated_to or self._cache.is_current(caching.since)):
             with self._files.using(inode.ino):
                 inode = await self._files.query_inode(inode.ino, GetInode(inode.ino))
@@ -283,7 +288,9 @@ class FilesystemOperations(Operations):
         return b""
 
     async def _prepare_rename(self, parent: int, name: bytes) -> None:
-        # The kernel has just looked up the name, and `parents` has every directory that it knows.
+        """Commit the writes to what is being renamed, so that the new name never refers to incomplete data."""
+        # The kernel has just looked up the name, and `parents` has every directory that the kernel knows. A known
+        # inode that is not in `parents` is therefore not a directory.
         ino = self._cache.names.inode_of((parent, name))
         await self._publisher.prepare(parent, name, is_known_file=ino != 0 and ino not in self._moved.parents)
 
@@ -297,7 +304,9 @@ class FilesystemOperations(Operations):
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         caching = self._cache.begin(request)
-        # The kernel names a handle when it checks the attributes for itself, and not for stat(2).
+        # The kernel names a handle when it checks the attributes before a read, and not for stat(2). It would drop its
+        # pages if it saw the new mtime of its own writes. To avoid that, `postpone_drop` may make it discard this
+        # reply.
         if body and body[0] & _GETATTR_FH and (ignored := self._files.pages.postpone_drop(ino)) is not None:
             return replies.attributes(ignored, 0.0)
         # An inode that another mount keeps changing is not cached for a while, so that those changes need not wait.
@@ -336,6 +345,7 @@ class FilesystemOperations(Operations):
         # Dropping outdated pages here could deadlock with a truncation. Leave it to the GETATTR before the next read.
         if not self._files.pages.is_current(ino):
             caching.is_cacheable = False
+        # Give `pages` a way to wait until the kernel has processed this reply, which has the newest size.
         self._files.pages.on_setattr(ino, partial(self._cache.wait_until_processed, caching))
         return self._replies.attributes(inode, caching, is_getattr=False)
 
@@ -356,16 +366,21 @@ class FilesystemOperations(Operations):
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
         pages = self._files.pages
         pages.on_used(inode, handle)
+        # This read may refill pages that a write in progress has changed and that were dropped since. The data of such
+        # writes is therefore collected both before and after the read, and laid over the result.
         written = pages.unanswered_data(inode, handle, offset, size)
         with pages.reading(inode, handle, offset) as read:
             data = await self._files.read(inode, offset, size, request.flags)
+        # The kernel takes the end of the first short reply for the file's size, so the read that has the real end of
+        # the file must be answered first.
         if not data:
             await read.wait_for_lower_reads()
         written += pages.unanswered_data(inode, handle, offset, size)
         return overlay(data, offset, written) if written else data
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        # Unlike other writes, an append that the previous process has staged must not be made a second time.
+        # Repeating an ordinary write stores the same bytes again, but repeating an append would duplicate them. So only
+        # acknowledge an append that the previous process has already staged.
         if request.resent and request.fuse_request_id == self._files.handles.inherited_appends.get(inode):
             return len(data)
         # Adding O_DIRECT commits a resent write before it is answered. Otherwise this could happen:

@@ -10,9 +10,13 @@ for the inodes that it lists as unfinished. For example, invalidation 1 is for i
     Poll    number=2, unfinished=[8]    The change of inode 7 can complete.
     Poll    number=2                    The change of inode 8 can complete.
 
-A poll also has the list of open files if that has changed. The mount *revalidates* such a file when it is invalidated,
-which drops its pages if the content has changed. After a *gap* in the polls, or a change of leader, it revalidates all.
-A reply also names the files whose delegations have been recalled.
+The leader also reports every change of the mount's open files. A poll sends their list (`open_inos`) only if that has
+changed. The reply gives the list a number (`open_list`), which later polls repeat to keep the list in force. The mount
+*revalidates* an open file when it is invalidated, which drops its pages if the content has changed. After a *gap*, in
+which the list has expired or the leader has changed, it revalidates all open files.
+
+A reply also names the files whose *delegations* other mounts are waiting for (`recalled`). A delegation lets this mount
+delay its writes to a file, and must then be returned.
 
 A partition is addressed by one of its inode numbers, `partition_ino`.
 """
@@ -100,8 +104,9 @@ class InvalidationPoller:
         # Each poll reminds the leader of them.
         late_inos = self._cache.late_inodes(partition_ino)
         partition = partition_ino >> INO_BITS
-        # A new data process polls before it can reach the kernel. It revalidates the open files when it reports them.
-        # A file counts as open from the start of the open, so that it cannot be delegated before that has returned.
+        # A new data process polls before it can notify the kernel (`has_kernel`). It reports no open files until then,
+        # because reporting them leads to their revalidation. A file is listed as soon as its open begins, so that the
+        # leader cannot delegate it to another mount while the open is in progress.
         files = self._files.files if self._files.has_kernel else {}
         open_inos = {ino for ino in files if ino >> INO_BITS == partition}
         may_be_cached = bool(late_inos or open_inos) or self._now() < self._watch_until[partition_ino]
@@ -133,8 +138,8 @@ class InvalidationPoller:
         if open_inos or query.open_inos is not None:
             query.open_list = state.open_list
         reply = await self._metadata.query_partition(partition_ino, query)
-        # Such a poll makes the leader assume for another HOLD_SECONDS that this mount caches its inodes. Keep polling
-        # for that time, because a change would otherwise wait until it is over.
+        # After a poll that refers to any inodes, the leader assumes for another HOLD_SECONDS that this mount caches
+        # them. Keep polling for that time, because a change of those inodes would otherwise wait until it is over.
         if query.open_list or query.open_inos is not None or late_inos or unfinished:
             self.watch(partition_ino)
         state.open_list = reply.open_list

@@ -127,7 +127,8 @@ class KernelCache:
         for ino in inos:
             self._late_until[ino] = until
             sent = self._track(ino, now)
-            # Otherwise the reply had a timeout of 0, or an invalidation has begun that waits for it and then undoes it.
+            # Nothing needs extending if the reply had a timeout of 0, or if an invalidation has begun. The latter
+            # waits until the kernel has processed the reply, and then drops the attributes.
             if sent.was_cacheable:
                 sent.cached_until = until
             self.names.extend(ino, until)
@@ -145,7 +146,9 @@ class KernelCache:
         """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
         now = self._now()
         sent = self._track(inode.ino, now)
-        # A listing does not recall delegations. Without a timeout, the kernel asks again before it uses such an entry.
+        # Another mount may have the file's *delegation*, the right to delay its writes, so the size may be outdated.
+        # A directory listing returns such an inode without waiting for those writes. With a timeout of 0, the kernel
+        # asks again before it uses the attributes.
         is_delegated = inode.delegated_to != 0 and inode.is_delegated_elsewhere(self._files.metadata.session)
         timeout = 0.0 if is_delegated else self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)

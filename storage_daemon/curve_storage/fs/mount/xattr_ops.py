@@ -1,7 +1,10 @@
 """Answer the kernel's requests for extended attributes, which include access control lists (ACLs).
 
-Names that start with WARMUP_PREFIX are not stored. Reading one is how `curve` tells the mount to fill its disk cache.
-Neither is EXCLUSIVE_XATTR, through which the CSI driver acquires exclusive access to a directory.
+Two kinds of names are commands to the mount, and are not stored as attributes:
+
+- `curve` reads a name that starts with WARMUP_PREFIX to make the mount fill its disk cache.
+- The CSI driver sets EXCLUSIVE_XATTR on a directory to acquire exclusive access to it. Reading the attribute describes
+  the holder, and removing it releases the access.
 """
 
 import errno

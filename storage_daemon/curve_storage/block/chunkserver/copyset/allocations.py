@@ -5,7 +5,8 @@ decisions. It is complete from the creation of the copyset: a chunk without an e
 
 A volume can be used while it is restored from a backup, so the table also records which blocks are still missing from
 each chunk's ordinary file. Such a set of blocks is a *mask*: an integer in which bit `b` stands for the chunk's 4 KiB
-block number `b`. That file lies below all layers, so snapshots and clones see the same data whenever it arrives.
+block number `b`. Writes after a snapshot go to *layer* files on top of the ordinary file. The backup's data always goes
+to the ordinary file, so snapshots and clones see it even if it arrives after they were taken.
 """
 
 from array import array

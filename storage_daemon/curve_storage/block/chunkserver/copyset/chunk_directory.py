@@ -16,6 +16,11 @@ neither recycled nor replaced.
 
 A *bad* block of a present chunk is corrupt or absent, and must be fetched from a peer too. A *layer* is a sparse file
 with a chunk's writes after a snapshot. It is treated like any other chunk here, under an ID of its own.
+
+A replica whose disk is full may *drop* a write that its peers have, which makes those blocks bad or the chunk missing.
+
+A `ChunkFile` is the object for an open file, and keeps its header and checksums in memory. `OpenFiles` limits their
+number for the whole chunkserver. A file that is removed from there is *stale*, and closes with its last user.
 """
 
 import asyncio
@@ -223,8 +228,9 @@ class ChunkDirectory:
         self._chunks[chunk_file.id] = chunk_file
         self._files.add(self, chunk_file)
         if chunk_file.bad or self.missing.dropped_mask(chunk_file.id):
-            # Opening has recorded the bad blocks only in the header in memory. And a killed process may have fetched
-            # dropped blocks into the page cache, which the next checkpoint no longer lists as dropped.
+            # The next checkpoint must sync this file for two reasons. Opening has recorded the bad blocks only in the
+            # header in memory. And a killed process may have fetched dropped blocks, which are then only in the page
+            # cache, although that checkpoint will no longer list them as dropped.
             self.mark_dirty(chunk_file)
 
     def owner(self, chunk: int, wait: bool = True) -> int:
@@ -297,7 +303,8 @@ class ChunkDirectory:
         if not chunk_file.dirty:
             chunk_file.dirty = True
             self._dirty.append(chunk_file)
-            # No log entry accounts for a deferred write that is retried, or for the new file of a missing chunk.
+            # Ask for a checkpoint explicitly, because this change may have no log entry. It may be the retry of a write
+            # that has waited for disk space, or the new file of a missing chunk.
             self._request_checkpoint(self.group)
             # The owner is 0 if the header was corrupt.
             chunk_file.volume = chunk_file.volume or volume
@@ -589,6 +596,7 @@ class ChunkDirectory:
         self._close_after_sync = []
         self._syncing.clear()
         for chunk in postponed:
+            # A file that was written during the sync stays open, and counts towards the limit again.
             if chunk.dirty and not chunk.stale:
                 self._files.add(self, chunk)
             else:

@@ -8,6 +8,9 @@ disk is normally noticed. A leader whose read takes too long therefore passes it
 
 A file is identified by a number, which for a chunk's ordinary file is the chunk's ID. After a snapshot, and in a clone,
 writes go to a sparse *layer* file instead. A chunk's files form its *stack*, which `LayerTable` records.
+
+A file is open, *closed* (it exists, but has no descriptor), or yet to be created. A *dirty* file has changes that are
+not synced, and must stay open until a *checkpoint* syncs it. With too many dirty files, entries wait for a checkpoint.
 """
 
 import asyncio
@@ -76,6 +79,7 @@ class FileOpener:
             timer.cancel()
 
     def count_ready(self, entries: Sequence[LogEntry]) -> int:
+        """Return how many of the first committed entries can be applied without waiting for the disk."""
         count = 0
         new: set[int] = set()
         for entry in entries:
@@ -88,6 +92,7 @@ class FileOpener:
         return count
 
     def prefetch(self, entries: Sequence[LogEntry]) -> tuple[int, Coroutine[Any, Any, None]]:
+        """Return a number of the first entries, at least 1, and the work that prepares the files for applying them."""
         if self._chunks.must_wait_for_checkpoint:
             return 1, self._open_after_checkpoint(self._files_of(entries[0]))
         files: set[int] = set()
@@ -103,8 +108,8 @@ class FileOpener:
         """Wait until a checkpoint has made room for more dirty files, and then open `files`.
 
         After a timeout, they are opened anyway, because a later entry may be the deletion that lets checkpoints succeed
-        again. The next entry waits again, so the spare descriptors are used up only slowly. Without any, there is no
-        timeout.
+        again. The next entry waits again, so the process's spare file descriptors are used up only slowly. Once none
+        are left, the timeout no longer applies.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _CHECKPOINT_TIMEOUT

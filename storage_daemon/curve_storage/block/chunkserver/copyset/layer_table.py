@@ -22,6 +22,14 @@ B has `sn` 9, then `origin.snapshot` is 5 and `origin.sn` is 9. *Flattening* cop
 A *cut* is the command with which the MDS raises a volume's `sn` and lists the snapshots that should exist. `VolumeCuts`
 holds the result: `sn`, and those snapshots in `live`.
 
+For incremental backups, a stack also records when its contents have changed (see `piece_versions`):
+
+- A chunk's *version* is the `sn` at its last change. `versions` has that of each snapshot, and the present one.
+- A *stamp* is the random ID of the cut that has made a version final. It distinguishes equal versions from before and
+  after the disks were reverted to an earlier state.
+- A *piece* is 256 KiB of a chunk, and its *tag* is made of a version and its stamp. Equal tags mean equal contents.
+- A piece is *recent* from a change until `settle` gives it a tag, because the present version has no stamp yet.
+
 The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
 files, which are the same on every replica. Volumes that never had a snapshot and are not clones do not appear in it.
 """
@@ -152,6 +160,8 @@ class LayerTable:
     def may_differ(self, volume: int, *, chunk: int, view: int, base_chunk: int, base: int) -> int:
         """Return the blocks that may differ between a chunk in the snapshot `view` and one in the older one, `base`.
 
+        Here `base` is a snapshot's number, and not a chunk's ordinary file.
+
         The two chunks are the same unless the volume was rolled back in between. The comparison then follows the
         chunk's origins to `base_chunk`. If they do not lead there, as after flattening, every block may differ.
         """
@@ -273,8 +283,7 @@ class LayerTable:
         cuts = self.track(request.volume)
         before = set(cuts.live)
         refusal = cuts.cut(request)
-        # A *stamp* is a cut's random ID, and `versions` has each `sn` at which a chunk last changed before a snapshot.
-        # Together they identify its contents for incremental backups. Drop the stamps that no chunk needs any more.
+        # Drop the stamps of the versions that no chunk has any more.
         cuts.keep_stamps({sn for stack in self.stacks_of(request.volume) for sn in stack.versions})
         # The deletion of a snapshot may have left layers to merge.
         if before.difference(cuts.live):
@@ -415,7 +424,8 @@ class LayerTable:
         if stack.chunk not in self.stacks:
             self._add(stack)
         previous = stack.versions[-1] if stack.versions else 0
-        # The stamp is missing if the writer has arrived before the cut. The pieces then stay recent.
+        # At the first change after a snapshot, the pieces that changed before it get their tag. The stamp is missing if
+        # a write with the new `sn` has arrived before the cut. The pieces then stay recent.
         if previous != sn and (stamp := cuts.stamp_of(previous)):
             stack.pieces.settle(make_tag(previous, stamp))
         stack.pieces.record(sn, blocks)

@@ -12,13 +12,18 @@ from both when a log entry changes it:
 - `DroppedBlocks` has the blocks that have not changed since the disk was full and this replica *dropped* them, because
   its peers had them. If the peers had reached entry 100 then, a peer at 100 will do even when this replica is at 500.
 
-The second record is what lets a full replica survive the loss of a peer. Its remaining peer may lag, have the only copy
-of those blocks, and be unable to catch up except through a Raft snapshot that must contain them.
+Without the second record, the replicas A, B and C could deadlock:
+
+1. A's disk is full, so A drops some blocks at entry 100, when B and C have them.
+2. B falls behind, and C is lost. B now has the only copy of those blocks.
+3. B can catch up only through a Raft snapshot from A, which must contain the blocks. By the default rule, A could not
+   fetch them from B until B had caught up.
 
 The records describe the log, not the files. They stay true if a block is repaired, becomes corrupt or is marked as
-bad, so none of those events has to update them. Forgetting a record is always safe. A *deferred* write, which waits in
-memory for disk space, counts as a change once it is written or dropped. Until then, reads lay it over any copy, and
-repairs skip its blocks.
+bad, so none of those events has to update them. Forgetting a record is always safe.
+
+A *deferred* write, which waits in memory for disk space, counts as a change once it is written or dropped. Until then,
+a read applies the write on top of whichever copy it gets, and repairs skip the write's blocks.
 
 A *bad* block is corrupt or absent, and a *missing* chunk has no file here. A *mask* is a set of a chunk's blocks as an
 integer, in which bit `b` stands for block `b`.
@@ -114,6 +119,7 @@ class MissingData:
     def on_dropped(self, chunk: int, offset: int, length: int, peer_index: int) -> None:
         """Note that the changes to a range of a chunk, up to the log entry `peer_index`, are stored only on peers."""
         self.on_changed(chunk, offset, length)
+        # A chunk has one record, so the blocks that were dropped earlier also get the new index.
         self._dropped[chunk] = DroppedBlocks(peer_index, self.dropped_mask(chunk) | mask_of(offset, length))
 
     def on_deleted(self, chunk: int) -> None:

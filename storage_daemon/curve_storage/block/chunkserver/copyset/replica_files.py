@@ -24,8 +24,13 @@ A *file* is a chunk's ordinary, preallocated file, or a *layer*: a sparse file w
 `sn` is the volume's snapshot sequence number, which is stored in the file's header.
 
 An *external payload* is the data of a large write that was put into unwritten blocks of the chunk file, instead of the
-log, before its entry was applied. Discarded blocks look unwritten, but a replay after a crash would repeat the write
-that preceded the discard, and destroy such a payload. Every discard is therefore reported to `payloads`.
+log, before its entry was applied. Discarded blocks look unwritten, but must not take a payload yet:
+
+1. Entry 10 writes a block, and entry 11 discards it.
+2. The payload of entry 12 is put into that block, which is its only copy on this replica.
+3. After a crash, the replay of entry 10 overwrites the payload.
+
+Every discard is therefore reported to `payloads`, which keeps payloads out of the range until a checkpoint covers it.
 """
 
 from collections.abc import Collection, Sequence
@@ -117,6 +122,7 @@ class ReplicaFiles:
         for_write = self.chunks.for_write
         applied = self.applied
         changed = self.changes.last
+        # `recent` also records which blocks have changed. It exists only around the transfer of a Raft snapshot.
         recent = self.changes.recent
         has_layers = self.layers.file_count > 0
         missing = self.chunks.missing
@@ -306,7 +312,7 @@ class ReplicaFiles:
 
         A restart writes the checkpoint's deferred changes again, which would destroy a payload in their place. Nothing
         is discarded here, but `on_discard(chunk, index)` keeps payloads out until a checkpoint includes entry `index`.
-        If `meta` is at entry 100, the index 100 would let `meta` itself end the protection. 101 takes a later one.
+        The protection must last until a checkpoint later than `meta`, so the index is one that `meta` does not include.
         """
         for chunk_id in sorted({chunk_id for chunk_id, _ in meta.deferred}):
             self.payloads.on_discard(chunk_id, meta.index + 1)

@@ -11,8 +11,13 @@ it is the same on every replica and the log continues. A write, discard or delet
    its low-water mark, `low`, can only be delayed duplicates.
 
 While a volume is being restored, its *unrestored* blocks are still only in the backup, and FILL commands supply them.
-These always go to the chunk's ordinary file. Any other change of that file also ends the state, so that a later FILL
-does not overwrite it.
+These always go to the chunk's ordinary file, its *base*, and never to one of the *layers* above it, which hold writes
+after a snapshot. A write or discard that changes the base also marks its blocks as restored, so that a later FILL does
+not overwrite them.
+
+A large payload may be *external*: a replica puts it into the base, instead of the log, when the entry is appended. If
+the leader must later send that entry to a follower, it may no longer have all of the blocks. It then sends an
+INCOMPLETE_WRITE or INCOMPLETE_FILL. The missing blocks count as bad until a later entry or a repair supplies them.
 """
 
 from typing import Final
@@ -119,12 +124,14 @@ class ReplicatedState:
             return refusal
         admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
         if admission is not WriteAdmission.APPLY:
-            # A mount may repeat a ticket with other data, so it must not get a receipt for a duplicate.
+            # A *ticket* lets a mount make one write with a `seq` of the volume's writer. A duplicate normally succeeds
+            # without effect. But a mount may repeat a ticket with other data, and must not get a receipt for that.
             if admission is not WriteAdmission.FENCED and commands.is_ticket_write(header):
                 return used_ticket_error()
             return self._rejection_error(admission, meta.volume)
         if self.allocations.unrestored:
-            # The leader has set the range of a DELETE to the whole chunk.
+            # This marks the blocks as restored if the command changes the base. The leader has set the range of a
+            # DELETE to the whole chunk.
             layer_commands.note_change(self, meta.chunk, meta.volume, mask_of(meta.offset, meta.length))
         if op == commands.WRITE:
             self._write(files, index, term, meta, payload, layered)
@@ -147,8 +154,7 @@ class ReplicatedState:
     ) -> None:
         """Apply a WRITE that has passed all checks.
 
-        The data of a large write may be *external*: this replica put it into the chunk file, instead of the log, when
-        the entry was appended. `files.payloads` then has its checksums.
+        If its payload is external, the data is in the chunk file already, and `files.payloads` has its checksums.
         """
         payloads = files.payloads
         if payloads.placed and (checksums := payloads.checksums(meta.chunk, index, term)):
@@ -275,6 +281,7 @@ class ReplicatedState:
         # A request that was delayed past the deletion of its volume must not leave entries behind.
         live = [(chunk, owner) for chunk, owner in pairs if self.writers.epoch(owner) != DELETED]
         self.allocations.add(live, is_unrestored, allocation_generation)
+        # FILL commands bypass the layer table, so enter each base now, as visible to the volume and all its snapshots.
         for chunk, owner in live:
             if owner in self.layers.volumes and chunk in self.allocations.unrestored:
                 self.layers.add_base(chunk, owner)

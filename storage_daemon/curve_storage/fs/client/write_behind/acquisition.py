@@ -4,6 +4,9 @@ A *lease* gives this mount exclusive access to some inodes of one quota director
 file `<partition>.<lease ID>`. A lease ends when it is idle, or when another mount *recalls* it. `ino >> INO_BITS` is
 the number of an inode's partition.
 
+A *walk* is a program such as `rm -r` or `chown -R` that changes one file after another. To save a request for each
+file, the mount names the entry that the walk has reached, and the metaserver also leases its neighbors (*ahead*).
+
 Each partition has a lock, `LeaseContext.acquiring`, which is held from the request for a lease until its reply has been
 processed. Taking that lock therefore waits for any lease that the metaserver has granted, but that is not known here.
 """
@@ -119,9 +122,9 @@ class LeaseAcquirer:
         """
         if walked is None:
             return None
-        copies = [lease.inodes for lease in self._leases.all if not lease.ending]
-        changed = sum([each.changed_count for each in copies])
-        unchanged = sum([len(each.unchanged) for each in copies])
+        leased_inodes = [lease.inodes for lease in self._leases.all if not lease.ending]
+        changed = sum([each.changed_count for each in leased_inodes])
+        unchanged = sum([len(each.unchanged) for each in leased_inodes])
         return self.walks.predict(walked, self._clock.monotonic(), changed=changed, unchanged=unchanged)
 
     async def acquire_or_wait(self, ino: int, directory: int, walked: EntryName | None) -> bool:
@@ -132,8 +135,8 @@ class LeaseAcquirer:
             walked: The result of `find_walked_entry`. The neighbors of that entry may be leased too.
         """
         is_worthwhile = all(self.policy.should_acquire(each, self._clock.monotonic()) for each in (ino, directory))
-        # Until the client is settled, the kernel may resend requests of an earlier data process. Those must go to the
-        # metaservers, which alone can recognize them as duplicates.
+        # The client is *settled* once the kernel can no longer resend requests of an earlier data process. Resent
+        # requests must go to the metaservers, which alone can recognize them as duplicates.
         if not (self.is_enabled and is_worthwhile and self._remote.settled()):
             return False
         context = self.context_of(ino)
@@ -147,6 +150,7 @@ class LeaseAcquirer:
             # The mount numbers the files that it creates under a lease itself, from a pool that this request refills.
             request = AcquireLease(ino, need_inos=context.ino_pool.is_low, ahead=self._plan_ahead(walked))
             reply = await self._remote.try_execute(ino, request)
+            # `leased` describes another lease that is in the way.
             conflict = reply.leased
             if conflict is None:
                 return self._on_reply(context, reply, directory, sent_at)
@@ -175,6 +179,7 @@ class LeaseAcquirer:
             # A change of attributes needs no lease on the directory. Without one, its entries must not be cached.
             if (parent := lease.inodes.by_ino.get(entry.directory)) is not None:
                 parent.cache_entry(entry.name, encode(DirEntry(entry.inode.ino, entry.position)))
+        # This count is part of the estimate of the lease's size.
         lease.fetched_names += len(reply.ahead)
         return True
 

@@ -10,6 +10,9 @@ have been sent, unless it does not depend on them. Within a quota directory, the
 prefix of the mount's changes, without gaps. A *query* only reads, and waits only if the metaserver's reply cannot be
 corrected from the local copies.
 
+A *walk* is a program, such as `rm -r` or `chown -R`, that changes one file after another. When a command is part of a
+walk, the lease is also requested for the neighbors of the entry that the command changes (`walked`).
+
 Before the first request to a partition, the journals that an earlier data process has left for it are *recovered*. No
 request waits for another partition. `ino >> INO_BITS` is the number of an inode's partition.
 """
@@ -216,6 +219,7 @@ class WriteBehindClient(MetadataClient):
         if self._leases.is_leaving(ino):
             await self.flush_journals(ino)
         while True:
+            # Note these before the query, because its reply may predate changes that are acknowledged meanwhile.
             unsent = self._leases.unsent_inos()
             reply = await self.read_cache.fetch(ino, query, expected)
             if self._leases.correct_reply(reply, with_slices=type(query) is GetSlices, unsent=unsent):
@@ -343,8 +347,8 @@ class WriteBehindClient(MetadataClient):
         """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""
         while (lease := await self._leases.find_valid(ino)) is not None:
             if lease.inodes.by_ino[ino].directory == ino:
-                # Only a directory has itself as its `directory`. It is needed by commands that cannot be journaled, so
-                # leasing it again at once would not help.
+                # The inode is a directory, because only a directory has itself as its `directory`. A command that
+                # cannot be journaled needs it, so tell the policy that leasing it again at once would not help.
                 self._acquirer.policy.on_ineffective(ino, self.clock.monotonic())
             # The release is itself a journal entry, so it takes effect after the inode's earlier changes.
             if not lease.has_capacity or lease.execute(ino, ReleaseInode(ino), 0) is None:

@@ -219,6 +219,7 @@ class HeldLease:
             OSError: The command fails, for example with EEXIST.
         """
         command = cast(JournaledCommand, request)
+        # The pool has the inode numbers that grants have given to this process, for the files that it creates.
         ino_pool = self._context.ino_pool
         leased_inode = self.inodes.by_ino[ino]
         if isinstance(command, CreateInode):
@@ -226,8 +227,9 @@ class HeldLease:
             if command.name is None or not ino_pool.next:
                 return None
             command = replace(command, ino=ino_pool.next)
-        # A change of content examines the file's slices, so the local copy must have all of them. A file that is older
-        # than the lease may also be open on another mount, which must then get an invalidation for each change.
+        # A file's copy is `complete` only if it was created under this lease. Only then may its content change here,
+        # or may the mount get its *delegation*, the right to delay writes. The copy of an older file lacks its slices
+        # (the records of its written ranges), and another mount that has it open must be told of each change.
         elif (journaled.changes_content(command) or isinstance(command, AcquireDelegation)) and (
             not leased_inode.complete or len(leased_inode.keys) > _MAX_KEYS_PER_INODE
         ):
@@ -269,7 +271,7 @@ class HeldLease:
                 "failed to write the write-behind journal; sending changes to the metaservers synchronously",
                 reason=str(error),
             )
-            # The directory 0 pauses all leasing.
+            # `on_contention` pauses the leasing in one directory, or with 0 in all of them.
             self._context.on_contention(0)
             self.end()
             return False

@@ -91,7 +91,8 @@ class LeasedInodes:
         leased_inode = LeasedInode(
             encode(inode),
             inode.ino if inode.is_directory else directory,
-            # This also keeps writes to an empty file out of the journal. Another mount may have it open.
+            # Even an empty file counts as incomplete. `HeldLease.execute` then leaves writes to it to the metaserver,
+            # which is necessary because another mount may have the file open.
             complete=not (inode.is_file or inode.entries),
         )
         start = self._prefix + keys.key(keys.XATTR, inode.ino)
@@ -130,7 +131,8 @@ class LeasedInodes:
         """
         by_ino = self.by_ino
         for ino, inode in inodes.items():
-            # An inode that leaves the lease although it still has a name is only being released.
+            # An inode counts as changed if it stays in the lease, or has lost its last name. One that leaves the lease
+            # with a name is only being released.
             if ino in self.unchanged and (inode.lease or not inode.links):
                 self.unchanged.remove(ino)
                 self.changed_count += 1

@@ -22,7 +22,8 @@ MIN_CHANGED_INODES: Final = 4
 AHEAD_PER_CHANGED_INODE: Final = 16
 """From then on, each changed inode allows this many unchanged ones to be leased. This bounds the cost of wrong guesses.
 
-For example, 5 changed inodes allow 2 * 16. If 10 leased inodes are still unchanged, 22 more may be leased.
+For example, with 5 changed inodes, the fourth and the fifth allow 16 each. If 10 leased inodes are still unchanged,
+32 - 10 = 22 more may be leased.
 """
 _MAX_TRACKED_DIRECTORIES: Final = 1024
 
@@ -39,9 +40,13 @@ class _LastChange:
 class WalkDetector:
     """Finds out from a mount's removals and changes of attributes which directories a program is walking.
 
-    A change is part of a walk if another entry of the same directory has just been changed, or a subdirectory of any
-    directory above it. Only in the latter case does the walk include subdirectories. Removing one tree therefore leases
-    no neighboring tree, and removing only files leases no directory.
+    A change of /a/b/f is part of a walk in two cases:
+
+    - Another entry of /a/b has just been changed. Only entries of /a/b are then leased, and not its subdirectories.
+    - A subdirectory of /a/b or of a directory above it, such as /a/c, has just been changed. The walk is then
+      recursive, and extends up to the highest such directory, here /a.
+
+    Removing one tree therefore leases no neighboring tree, and removing only files leases no directory.
 
     Attributes:
         find_name: Returns the directory and the name by which applications have just reached an inode, if known.

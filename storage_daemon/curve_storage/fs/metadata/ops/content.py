@@ -7,6 +7,11 @@ A command blocks all others of its partition, so an operation on many slices is 
 valid file and replies with EINPROGRESS, and the client repeats the command.
 
 Each operation starts with `_new_version`, changes the file, and then charges the difference to the quotas.
+
+A *slice* is the record of one written range of a file, whose data is inline or in *objects* of the object store. A
+mount with a file's *delegation* may acknowledge writes before it sends them, and marks such a write as `delayed`. If
+the delegation is revoked, `inode.revoked_from` names that mount, whose delayed writes are still accepted until another
+mount changes the content.
 """
 
 import errno
@@ -48,6 +53,7 @@ def write(partition: Partition, request: Write) -> InodeReply:
     file_charges.charge(partition, inode, already_charged)
     inode.mtime = request.time
     inode.ctime = max(inode.ctime, request.time)
+    # A mount can return its delegation with its last write. `returned_by` is then its session, and otherwise 0.
     inode.end_delegation(request.returned_by)
     return InodeReply(inode=inode)
 
@@ -145,6 +151,7 @@ def _new_version(partition: Partition, inode: Inode) -> int:
         fail(errno.EISDIR if inode.is_directory else errno.EINVAL)
     partition.mark_changed(inode)
     inode.version += 1
+    # After this change, the delayed writes of another mount could overwrite newer data, so they are no longer accepted.
     if inode.revoked_from != partition.session:
         inode.revoked_from = 0
     # If a lease's journal is lost, its version numbers are assigned again. The lease's ID tells the two uses apart.

@@ -17,6 +17,9 @@ own copy of them and records the requests in a *journal*, which the metaserver r
 Reading an inode that another mount has leased aborts the request with a conflict.
 
 A `Partition` buffers the changes of one request, and `fail` discards them all, so a check may come after a change.
+
+If a mount has lost acknowledged writes to a file, `write_errors.check_publishable` refuses to give it a new name. A
+program could otherwise put the incomplete file in the place of an intact one.
 """
 
 import errno
@@ -110,6 +113,7 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     elif kind == stat.S_IFLNK:
         inode.target, inode.size = request.target, len(request.target)
     elif kind == stat.S_IFREG:
+        # The creating mount may ask for the file's *delegation*, which lets it delay its writes (see `delegations`).
         inode.delegated_to = request.delegate_to
     attributes.inherit(partition, parent, inode, request.umask)
     partition.mark_changed(inode)
@@ -361,6 +365,8 @@ def _add_entry(
     if inode.is_directory:
         inode.parent = parent.ino
     elif is_lock_file_name(name):
+        # Only one mount at a time may lock the lock file of an SQLite or LMDB database. Such a file is recognized by
+        # its name, but a lock request has only the inode (see `database_locks`).
         inode.lock_file_name = EntryName(parent.ino, name)
     _update_counts(partition, parent, inode, 1, time)
 

@@ -1,7 +1,9 @@
 """Apply the journal that a mount has recorded under a write lease. It arrives in batches, which also renew the lease.
 
-The mount has already acknowledged these changes to applications. The lease has a share of the quotas set aside, so a
-batch is never rejected for lack of space.
+A *write lease* lets one mount change certain inodes in a local copy while other mounts wait. The mount records those
+commands in its *journal*, and has already acknowledged them to applications when a metaserver applies them here. The
+lease has a share of the quotas set aside, so a batch is never rejected for lack of space. A *read lease* lets a mount
+answer queries about an inode from memory, so a change of that inode must wait until the read lease has ended.
 
 A journal is *late* if it arrives after its lease has expired. It is still applied, with two exceptions:
 
@@ -56,6 +58,8 @@ def replay_journal(
     """Apply a batch of journal entries atomically, skipping those that were applied before.
 
     If any entry cannot be applied, none is, the lease ends and the reply has ESTALE.
+
+    `stored` reads the metaserver's keys as they were before this command. `partition` buffers the command's changes.
     """
     applied = session.journals.get(request.lease)
     if applied is None:
@@ -129,6 +133,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     # All entries add to this dictionary, so that the space counters are updated once for the whole batch.
     space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
+        # This view of the partition fails with ESTALE if the entry accesses an inode that the lease does not cover.
         step = LeasedPartition(
             overlay, partition.filesystem, partition.number, partition.state, lease, partition.session
         )
@@ -168,7 +173,8 @@ def invalidate_inodes(partition: Partition, request: InvalidateInodes, session_i
             inode.change += _INVALIDATION_INCREMENT
             inode.version += _INVALIDATION_INCREMENT
             inode.truncations += _INVALIDATION_INCREMENT
-            # The journal may have returned the file's delegation, so the mount no longer knows that it has it.
+            # A delegation lets a mount keep a file's acknowledged writes on its node. The mount may have given it up in
+            # the rejected journal, and would not know that it still has it. End it here too.
             if inode.delegated_to == session_id:
                 delegations.mark_revoked(inode)
     return Reply()

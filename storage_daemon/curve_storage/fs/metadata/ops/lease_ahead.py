@@ -1,5 +1,8 @@
 """Add the neighbors of an inode to a write lease, because its holder expects to change them soon.
 
+A *write lease* gives one mount, its *holder*, exclusive access to some inodes of one quota directory. The holder
+records its changes in a local *journal*, and sends them later. `leases.acquire_lease` calls this module.
+
 The holder runs a program that walks a tree, such as `rm -r` or `chown -R`, and names the entry that the program has
 reached. The neighbors are the entries on both sides of it in the listing of its directory, because the direction of the
 walk is not known. An entry's *position* is its place in that listing.
@@ -38,7 +41,8 @@ def lease_neighbors(partition: Partition, leased: Inode, request: LeaseAhead) ->
     """Add the requested entries to the lease of the inode `leased`, and return those that were available."""
     search = _NeighborSearch(partition, leased, request)
     for level, entry in enumerate(request.path):
-        # Above the first level, the entry is the directory that has just been searched.
+        # The path leads upwards: `f` in `a/m`, then `m` in `a`. Above the first level, the entry is therefore the
+        # directory whose contents have just been searched.
         search.lease_around(entry, with_contents=level == 0)
     return search.added
 
@@ -46,7 +50,8 @@ def lease_neighbors(partition: Partition, leased: Inode, request: LeaseAhead) ->
 def find_leases_in_use(partition: Partition) -> set[int]:
     """Return the IDs of the write leases whose inodes must not be leased in advance.
 
-    An expired lease counts while its journal is outstanding, because taking its inodes would lose that journal.
+    These are the live leases, including the caller's own, and the expired ones that their mounts have not released.
+    Such a mount may still send the lease's journal, which would be lost if its inodes were taken.
     `acquire_lease` does take such an inode from another mount, but only the one that the caller needs now.
     """
     in_use = set(partition.state.leases)
@@ -131,6 +136,11 @@ class _NeighborSearch:
         return True
 
     def _is_available(self, inode: Inode) -> bool:
+        """Return whether an inode is in the lease's quota directory, and no mount is using it.
+
+        A mount uses it if it has a write lease on it, may have unsent writes to it (`delegated_to`), has a read lease
+        on the range of inode numbers that contains it, or holds a file lock on it.
+        """
         return (
             inode.quota_dir == self._quota_dir
             and inode.lease not in self._leases_in_use

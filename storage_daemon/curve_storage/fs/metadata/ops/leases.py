@@ -1,5 +1,8 @@
 """Grant, renew and end write leases, which let one mount change certain inodes locally and keep others away.
 
+This runs on the metaserver, in a *partition*: the part of a file system's metadata that one copyset holds. A *quota
+directory* is a directory directly below the root that has its own quota.
+
 A lease covers inodes of one quota directory. The holder records its changes in a journal and sends them in batches (see
 `journal_replay`). Each lease has a *share* of every quota set aside, so that those changes cannot fail. Each inode
 stores the ID of its lease, so removing the lease from the partition's state releases all of its inodes in one step.
@@ -57,6 +60,7 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
     # to be applied, and must not get in through a new journal.
     if session.overdue:
         return AcquireReply()
+    # Loading an inode raises LeaseConflictError if a live lease already covers it.
     try:
         inode = partition.inode(request.ino)
     except LeaseConflictError as occupied:
@@ -72,6 +76,7 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
             return AcquireReply()
         inode.lease = _create_lease(partition, session, session_id, inode.quota_dir)
     partition.mark_changed(inode)
+    # A mount that walks a tree, as for `rm -r`, asks to lease the inode's neighbors too, which it will change next.
     ahead = [] if request.ahead is None else lease_ahead.lease_neighbors(partition, inode, request.ahead)
     # `partition.inodes` has the inodes that this request has changed, which are those that it has leased. The holder
     # can rename them without asking, so other mounts must drop their cached names now. The root and quota directories
@@ -112,6 +117,7 @@ def _create_lease(partition: Partition, session: MountSession, session_id: int, 
     partition.state.last_lease_id += 1
     lease_id = partition.state.last_lease_id
     partition.state.leases[lease_id] = InodeLease(session_id, quota_dir)
+    # The value counts the entries of the lease's journal that have been applied.
     session.journals[lease_id] = 0
     return lease_id
 
