@@ -3013,7 +3013,9 @@ class CopysetOrder(_message.Message):
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
-    def volume_epochs(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
+    def volume_epochs(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The ID 0 stands for every volume that has chunks in the copyset."""
+
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedPartition]: ...
     def __init__(

@@ -223,6 +223,10 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
     return VectorMeta(group, volume, epoch, generation, sn, low), extents
 
 
+ALL_VOLUMES: Final = 0
+"""In a fence, this ID stands for every volume that has chunks in the copyset. No real volume has it."""
+
+
 def group_id(pool_id: int, copyset_id: int) -> int:
     """Return the Raft group ID of a copyset."""
     return pool_id << 32 | copyset_id

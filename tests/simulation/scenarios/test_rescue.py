@@ -2169,16 +2169,79 @@ def test_restore_does_not_revive_a_mount_that_the_rescue_of_a_store_has_ended() 
     run(scenario, intact_metaservers=3)
 
 
+async def lose_metadata(site: Rescuer, backup: dict[str, bytes]) -> None:
+    """Begin to restore a backup, which then waits for the disks that are down."""
+    await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+    await asyncio.sleep(5)
+
+
 @slow
 def test_restore_warns_of_a_volume_that_the_backup_and_the_survivor_both_lack() -> None:
     async def scenario(site: Rescuer) -> None:
         backup = site.back_up_metadata()
-        await site.rescue_after(partial(site.create, "/w", "wxyz"), outage=partial(lose_metadata, site, backup))
+        await site.rescue_after(partial(site.create, "/w", "wxyz"), partial(lose_metadata, site, backup))
         await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         await site.accept("may be missing altogether")
 
-    async def lose_metadata(site: Rescuer, backup: dict[str, bytes]) -> None:
-        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        await asyncio.sleep(5)
+    run(scenario)
+
+
+@pytest.mark.parametrize("backup_has_volume", [False, True])
+def test_rescue_during_a_restore_fences_a_device_whose_chunks_the_backup_lacks(backup_has_volume: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup = site.back_up_metadata()
+        await site.create("/v", "....")
+        if backup_has_volume:
+            backup = site.back_up_metadata()
+        device = await site.attach("/v")
+        await device.write(0, b"a" * BLOCK_SIZE)
+        reads = []
+
+        async def read_and_lose_metadata() -> None:
+            reads.append(asyncio.ensure_future(device.read(0, BLOCK_SIZE)))
+            await lose_metadata(site, backup)
+
+        await site.rescue_after(partial(device.write, 0, b"b" * BLOCK_SIZE), read_and_lose_metadata)
+        with pytest.raises(Fenced):
+            await reads[0]
+        await site.expect({"/v": "a..."})
 
     run(scenario)
+
+
+@slow
+def test_rescue_can_be_accepted_although_the_survivor_has_missed_a_mounted_file_system() -> None:
+    async def scenario(site: Rescuer) -> None:
+        async def create_and_use() -> None:
+            await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+            await create_file(await site.mount(1), "missed")
+
+        await site.rescue_after(create_and_use)
+        assert (await accept_rescue(site.connection)).filesystems == [FILESYSTEM]
+
+    run(scenario, files=True)
+
+
+@slow
+def test_rescue_of_a_store_ends_the_mounts_of_a_file_system_that_awaits_its_adoption() -> None:
+    async def scenario(site: Rescuer) -> None:
+        backup = site.back_up_metadata()
+        await mount_beside_store(site, FILESYSTEM)
+        await asyncio.sleep(3)
+        await site.rescue_after(partial(site.write, "/store", "wxyz"), partial(lose_metadata, site, backup))
+        assert not site.tables.mounts
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_rescue_during_a_restore_remembers_the_mounts_that_it_has_ended() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        await create_file(await site.mount(2), "file")
+        await site.rescue_after(partial(asyncio.sleep, 0), partial(lose_metadata, site, site.back_up_metadata()))
+        assert [each.ended_mounts for each in site.tables.filesystems.values()] == [(2,)]
+        assert not site.tables.mounts
+
+    run(scenario, files=True)

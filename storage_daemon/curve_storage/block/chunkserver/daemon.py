@@ -160,7 +160,7 @@ class ChunkServer:
         heartbeat = daemon.start_heartbeats(self.copysets, store)
         heartbeat.replica_size = store.replica_size
         # When the MDS orders a replica to continue alone after a loss of quorum (a rescue), these commands fence the
-        # earlier clients of its volumes.
+        # earlier clients of its volumes. The order may name `ALL_VOLUMES`, which sorts first.
         heartbeat.orders.rescue_commands = lambda order: [
             (commands.fence(volume, epoch), b"") for volume, epoch in sorted(order.volume_epochs.items())
         ]

@@ -18,7 +18,7 @@ from typing import Final
 from curve_storage.aio.tasks import gather_all
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError, DataLost, Fenced, Unavailable
+from curve_storage.errors import CurveError, DataLost, Fenced, InvalidArgument, Unavailable
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
@@ -76,7 +76,8 @@ async def _evict_session(metadata: RemoteMetadataClient, mount: int) -> None:
     """Make every partition that still exists refuse a mount. `metadata` must be an administrator's client."""
 
     async def evict_from(partition_ino: int) -> None:
-        with suppress(DataLost):
+        # InvalidArgument means that the partition does not exist, because a rescue has lost its creation.
+        with suppress(DataLost, InvalidArgument):
             await metadata.execute(partition_ino, EvictSession(mount))
 
     await gather_all([evict_from(each) for each in metadata.partition_inos])

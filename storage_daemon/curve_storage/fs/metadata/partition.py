@@ -106,7 +106,9 @@ def missing_partition_error(header: RequestHeader) -> InvalidArgument:
     return InvalidArgument(
         f"partition {header.partition} is not in this copyset; it was deleted or never created",
         where=f"file system {header.filesystem}",
-        todo="See `curve fs list`. If a rescue has lost the partition: curve fs partitions NAME --recreate",
+        todo="See `curve fs list`. If a rescue has lost the partition: curve fs partitions NAME --recreate"
+        if header.partition
+        else "See `curve fs list`. If a rescue has lost the file system: curve fs delete NAME --leave-metadata",
     )
 
 

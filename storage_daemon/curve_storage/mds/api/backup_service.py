@@ -183,7 +183,9 @@ class MetadataService(Service, rpc.MetadataServicer):
         """
         term = await self._confirmed_term(context)
         mds_context = term.context
-        of_kind = [f for f in mds_context.tables.findings.values() if request.kind in ("", f.kind)]
+        # `curve rescue --accept` deletes the findings about rescued pools.
+        own = (f for f in mds_context.tables.findings.values() if f.kind != restore_findings.POOL_RESCUED)
+        of_kind = [f for f in own if request.kind in ("", f.kind)]
         accepted = [
             f for f in of_kind if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)
         ]

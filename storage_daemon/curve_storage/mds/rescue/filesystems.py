@@ -22,7 +22,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems.mounts import MAX_MOUNTS
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import FilesystemRecord, FindingRecord
+from curve_storage.mds.state.records import EntryRecord, FilesystemRecord, FindingRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology.orders import RescuedPartition
@@ -62,9 +62,11 @@ class FilesystemRescue:
             await self._remove_unadopted_mounts(pools)
 
     async def _remove_unadopted_mounts(self, pools: Set[int]) -> None:
-        """Remove the mounts of the unadopted file systems in these pools. They get the mark when they are adopted."""
+        """Remove the mounts of the unadopted file systems that may be affected. Those get the mark when adopted."""
+        # The stores of such a file system are unknown, so it may use any that is being rescued.
+        is_store_fenced = bool(self._list_fenced_stores())
         for finding in self._list_unadopted():
-            if any(pool in pools for pool, _ in finding.partitions):
+            if is_store_fenced or any(pool in pools for pool, _ in finding.partitions):
                 await self._context.state.commit(replace(finding, ended_mounts=self._list_mounts(finding)))
                 async for batch in batches(self._registry.mounts(finding.id), MAX_CHANGES):
                     await self._context.state.commit(delete=batch)
@@ -72,11 +74,15 @@ class FilesystemRescue:
     def _list_unadopted(self) -> list[FindingRecord]:
         return [each for each in self._context.tables.findings.values() if each.kind == restore_findings.FILESYSTEM]
 
-    def _find_users_of_fenced_stores(self) -> set[str]:
+    def _list_fenced_stores(self) -> list[EntryRecord]:
+        """Return the volumes of the object stores that are in use and await their repair."""
         tables = self._context.tables
-        fenced = (entry for each in tables.rescued_volumes if (entry := tables.entries[each]).needs_repair)
-        in_use = (volume for volume in fenced if not volume.is_deleted)
-        return {name for volume in in_use for name in find_store_users(tables.filesystems.values(), volume)}
+        rescued = (tables.entries[each] for each in tables.store_volumes & tables.rescued_volumes)
+        return [volume for volume in rescued if volume.needs_repair and not volume.is_deleted]
+
+    def _find_users_of_fenced_stores(self) -> set[str]:
+        filesystems = self._context.tables.filesystems.values()
+        return {name for volume in self._list_fenced_stores() for name in find_store_users(filesystems, volume)}
 
     def _list_mounts(self, record: FilesystemRecord | FindingRecord) -> tuple[int, ...]:
         """Return the IDs of the mounts that earlier rescues have ended, followed by those of the present mounts."""

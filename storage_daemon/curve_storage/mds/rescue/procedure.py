@@ -38,6 +38,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.topology.orders import Order, OrderKind
 from curve_storage.mds.view.builder import find_suspect_copysets
+from curve_storage.wire.messages import ALL_VOLUMES
 
 TERM_JUMP = 1 << 20
 """How far a rescue raises the Raft term, to exceed any that the lost members can reach on their own."""
@@ -221,6 +222,9 @@ class RescueProcedure:
                 epochs[key].append((entry.id, epoch))
         for key in sorted(new):
             rescue = rescues[key]
+            # The backup may lack volumes that have chunks in the copyset. Only the survivor knows those.
+            if not rescue.is_fenced:
+                epochs[key].append((ALL_VOLUMES, context.next_epoch(0)))
             order = Order(
                 OrderKind.RESCUE,
                 key,

@@ -57,7 +57,9 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         # The partitions do not know of the mounts that the rescue of an object store has ended.
         ended.update(record.ended_mounts if record is not None else ())
         alive = {mount for partition in partitions for mount in partition.mounts} - ended
-        deletes += [each for each in mounts if each.id in ended]
+        # A rescue removes the records itself, after it has noted their IDs for the partitions that it does not touch.
+        if tables.rescuing.isdisjoint(each.copyset for each in found):
+            deletes += [each for each in mounts if each.id in ended]
         puts += [
             MountRecord(id=each, filesystem=filesystem_id, node="", path="") for each in alive - tables.mounts.keys()
         ]

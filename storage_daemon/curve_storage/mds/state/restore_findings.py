@@ -74,7 +74,8 @@ def pool_found(pool: int, name: str) -> FindingRecord:
 def pool_rescued(pool: int, name: str) -> FindingRecord:
     text = (
         f"pool {name} was rescued after the backup. A volume, snapshot or file system that was created in between is "
-        "MISSING if the surviving replicas had missed it. Check for it, and restore it from a backup of its data"
+        "MISSING if the surviving replicas had missed it. Check for it, and restore it from a backup of its data. "
+        "Then run: curve rescue --accept"
     )
     return FindingRecord(kind=POOL_RESCUED, id=pool, message=text)
 

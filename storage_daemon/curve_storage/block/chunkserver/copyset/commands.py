@@ -9,7 +9,7 @@ followed by:
 - INCOMPLETE_WRITE: a WRITE's `ChunkMeta`, then a bitmap of the blocks that the payload omits. A leader sends this in
   place of a WRITE if it no longer has these blocks (see `external_payloads`).
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
-- FENCE: the volume and the epoch.
+- FENCE: the volume and the epoch. A rescue may name `ALL_VOLUMES`.
 - DELETE_VOLUME: the volume, and the deleted volumes whose tombstones (records of their deletion) expire. The payload
   lists the chunk IDs.
 - ALLOCATE, ALLOCATE_UNRESTORED: the generation, which orders a chunk's allocations after a restore of the metadata. The

@@ -43,7 +43,7 @@ from curve_storage.errors import (
 )
 from curve_storage.telemetry import logs
 from curve_storage.units import CHUNK_SIZE
-from curve_storage.wire.messages import ChunkMeta, Extent, VectorMeta
+from curve_storage.wire.messages import ALL_VOLUMES, ChunkMeta, Extent, VectorMeta
 
 log: Final = logs.get("copyset")
 
@@ -271,9 +271,19 @@ class ReplicatedState:
 
     def _fence(self, header: bytes) -> CurveError | None:
         volume, epoch = commands.parse_fence(header)
+        if volume == ALL_VOLUMES:
+            self._fence_all(epoch)
+            return None
         known = self.writers.epoch(volume)
         self.writers.fence(volume, epoch)
         return fenced_error(volume, known) if epoch < known else None
+
+    def _fence_all(self, least_epoch: int) -> None:
+        """Give each volume that has chunks here a new epoch, which is `least_epoch` unless it has reached that."""
+        for volume in sorted(set(self.allocations.volumes.values())):
+            known = self.writers.epoch(volume)
+            if known != DELETED:
+                self.writers.fence(volume, max(least_epoch, known + 1))
 
     def _allocate(self, header: bytes, payload: memoryview, *, is_unrestored: bool) -> None:
         # This number orders the allocations of a chunk after a restore of the metadata.
