@@ -3014,7 +3014,7 @@ class CopysetOrder(_message.Message):
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def volume_epochs(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """The ID 0 stands for every volume that has chunks in the copyset."""
+        """The ID 0 stands for all volumes."""
 
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedPartition]: ...

@@ -224,7 +224,7 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
 
 
 ALL_VOLUMES: Final = 0
-"""In a fence, this ID stands for every volume that has chunks in the copyset. No real volume has it."""
+"""In a fence, this ID stands for every volume. No real volume has it."""
 
 
 def group_id(pool_id: int, copyset_id: int) -> int:

@@ -43,7 +43,7 @@ from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import ListAbandonedRestores
-from curve_storage.fs.protocol.requests.sessions import EndSession, RenewMaintenance
+from curve_storage.fs.protocol.requests.sessions import EndSession, RenewMaintenance, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.snapshots import CommitSnapshot
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
@@ -2187,15 +2187,19 @@ def test_restore_warns_of_a_volume_that_the_backup_and_the_survivor_both_lack() 
     run(scenario)
 
 
+@pytest.mark.parametrize("survivor_has_chunks", [False, True])
 @pytest.mark.parametrize("backup_has_volume", [False, True])
-def test_rescue_during_a_restore_fences_a_device_whose_chunks_the_backup_lacks(backup_has_volume: bool) -> None:
+def test_rescue_during_a_restore_fences_a_device_whose_chunks_the_backup_lacks(
+    backup_has_volume: bool, survivor_has_chunks: bool
+) -> None:
     async def scenario(site: Rescuer) -> None:
         backup = site.back_up_metadata()
         await site.create("/v", "....")
+        device = await site.attach("/v")
         if backup_has_volume:
             backup = site.back_up_metadata()
-        device = await site.attach("/v")
-        await device.write(0, b"a" * BLOCK_SIZE)
+        if survivor_has_chunks:
+            await device.write(0, b"a" * BLOCK_SIZE)
         reads = []
 
         async def read_and_lose_metadata() -> None:
@@ -2205,7 +2209,14 @@ def test_rescue_during_a_restore_fences_a_device_whose_chunks_the_backup_lacks(b
         await site.rescue_after(partial(device.write, 0, b"b" * BLOCK_SIZE), read_and_lose_metadata)
         with pytest.raises(Fenced):
             await reads[0]
-        await site.expect({"/v": "a..."})
+        await site.until("the replicas are rebuilt", lambda: site.reasons().keys() <= {"data_rescued"})
+        # The fence must spare volumes that are created later, although their epochs are lower.
+        await site.create("/new", "wxyz")
+        await site.snapshot("/new@s")
+        await site.clone("/new@s", "/clone")
+        await site.expect({"/new": "wxyz", "/clone": "wxyz"})
+        if survivor_has_chunks:
+            await site.expect({"/v": "a..."})
 
     run(scenario)
 
@@ -2231,8 +2242,58 @@ def test_rescue_of_a_store_ends_the_mounts_of_a_file_system_that_awaits_its_adop
         await asyncio.sleep(3)
         await site.rescue_after(partial(site.write, "/store", "wxyz"), partial(lose_metadata, site, backup))
         assert not site.tables.mounts
+        await site.restore_metadata({})
+        assert not site.tables.mounts
+        await accept_rescue(site.connection)
+        assert "adopt them first" in site.reasons()["data_rescued"]
 
     run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_acceptance_shuts_out_a_silent_mount_that_the_restored_metadata_lacks() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await mount_beside_store(site, FILESYSTEM)
+        backup = site.back_up_metadata()
+        silent, active = await site.mount(2), await site.mount(3)
+        await silent.execute(ROOT_INO, RenewSession(limit=3_600_000))
+
+        async def outage() -> None:
+            for second in range(40):
+                await asyncio.sleep(1)
+                await create_file(active, f"file{second}")
+            await lose_metadata(site, backup)
+
+        await site.rescue_after(partial(site.write, "/store", "wxyz"), outage)
+        await accept_rescue(site.connection)
+        with pytest.raises(Fenced):
+            await create_file(silent, "late")
+
+    run(scenario, intact_metaservers=3)
+
+
+@slow
+def test_acceptance_shuts_a_mount_that_the_backup_lacks_out_of_a_partition_that_was_not_rescued() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={}, partitions=2)
+        backup = site.back_up_metadata()
+        mount = await site.mount(1)
+        for partition_ino in mount.partition_inos:
+            await mount.execute(partition_ino, RenewSession(limit=3_600_000))
+        (record,) = site.tables.filesystems.values()
+        intact, rescued = (site.tables.copysets[key].members for key in record.partitions)
+        assert set(intact).isdisjoint(rescued)
+        _, *lost = (each for each in site.disks if site.ids[each] in rescued)
+        await asyncio.sleep(1)
+        await site.lose(*lost)
+        await lose_metadata(site, backup)
+        await site.rescue(*lost)
+        await site.until("the rescue ends", lambda: not (site.tables.restore or site.tables.rescuing))
+        await accept_rescue(site.connection)
+        with pytest.raises(Fenced):
+            await create_file(mount, "late")
+
+    run(scenario, files=True, disks=6, replicas=3)
 
 
 @slow

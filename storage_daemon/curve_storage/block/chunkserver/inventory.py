@@ -10,6 +10,7 @@ from curve_storage.aio.pacing import batches
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.units import CHUNKS_PER_SEGMENT
 from curve_storage.wire.inventory import Inventory, InventoryRequest, SegmentPart
+from curve_storage.wire.messages import ALL_VOLUMES
 
 _CHUNKS_PER_STEP = 5000
 
@@ -17,10 +18,11 @@ _CHUNKS_PER_STEP = 5000
 async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Inventory:
     """List a copyset's volumes, keys, chunks and fences for an MDS restored from a backup, without disk I/O."""
     layers = copyset.layers
+    fences = copyset.writers.dump()["fences"]
     inventory = Inventory(
         facts=dict(copyset.state.facts),
         key_records=dict(copyset.state.key_records),
-        fences=copyset.writers.dump()["fences"],
+        fences={volume: epoch for volume, epoch in fences.items() if volume != ALL_VOLUMES and epoch},
         cuts={volume: (cuts.version, cuts.confirmed_sn) for volume, cuts in layers.volumes.items()},
     )
     # A chunk has data if it has a file, writes that wait in memory for disk space (`deferred`), files written after a

@@ -291,5 +291,5 @@ def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
 
 def check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
     # A snapshot never changes, so a new attachment of its volume does not fence its readers.
-    if meta.epoch < copyset.writers.epoch(meta.volume) and not meta.sn:
-        raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
+    if meta.epoch < copyset.writers.read_epoch(meta.volume) and not meta.sn:
+        raise fenced_error(meta.volume, copyset.writers.read_epoch(meta.volume))

@@ -23,7 +23,7 @@ from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
-from curve_storage.fs.protocol.requests.sessions import EndSession, EvictSession
+from curve_storage.fs.protocol.requests.sessions import EndSession, EvictSession, ListSessions
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import release_marker
 from curve_storage.objectstore.location import server_of
@@ -32,6 +32,8 @@ from curve_storage.telemetry import logs
 
 _LAST_GENERATION: Final = 0xFFFF_FFFF
 """The highest possible generation of a mount's data process. Presenting it fences all real ones."""
+_PARTITION_IS_GONE: Final = (DataLost, InvalidArgument)
+"""The errors of a partition that has no replica left, and of one whose creation a rescue has lost."""
 _STORE_TIMEOUT: Final = 30.0
 _LOST_NODE_STORE_TIMEOUT: Final = 3.0
 """Seconds to wait for the object server when a lost node's mount is evicted.
@@ -66,18 +68,35 @@ async def evict_ended_mounts(cluster: Cluster, filesystem: pb.Filesystem) -> Non
     Such a mount may be cut off from the MDS, and still have a valid token. It could then commit objects that the rescue
     has lost, after an administrator has checked the file system or accepted the rescue. Raises CurveError.
     """
-    if filesystem.ended_mounts and filesystem.status == pb.FILESYSTEM_STATUS_READY:
-        async with admin_access(cluster, filesystem.name) as (_, metadata):
-            for mount in filesystem.ended_mounts:
-                await _evict_session(metadata, mount)
+    if not filesystem.rescued_ms or filesystem.status != pb.FILESYSTEM_STATUS_READY:
+        return
+    async with admin_access(cluster, filesystem.name) as (_, metadata):
+        for mount in filesystem.ended_mounts:
+            await _evict_session(metadata, mount)
+        # Restored metadata may lack a mount that is cut off, so that the rescue could not note its ID.
+        for partition_ino in metadata.partition_inos:
+            with suppress(*_PARTITION_IS_GONE):
+                await evict_abandoned_sessions(cluster, filesystem.name, metadata, partition_ino)
+
+
+async def evict_abandoned_sessions(
+    cluster: Cluster, name: str, metadata: RemoteMetadataClient, partition_ino: int
+) -> None:
+    """End the sessions of a partition that have gone silent and are not mounts at the MDS. Raises CurveError."""
+    listed = (await metadata.query(partition_ino, ListSessions())).sessions
+    if not (silent := {each.session for each in listed if not each.alive}):
+        return
+    # A mount registers with the MDS before it starts its session, so this later reply includes every valid one.
+    known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
+    for session_id in sorted(silent - {mount.id for mount in known.mounts}):
+        await metadata.execute(partition_ino, EvictSession(session_id))
 
 
 async def _evict_session(metadata: RemoteMetadataClient, mount: int) -> None:
     """Make every partition that still exists refuse a mount. `metadata` must be an administrator's client."""
 
     async def evict_from(partition_ino: int) -> None:
-        # InvalidArgument means that the partition does not exist, because a rescue has lost its creation.
-        with suppress(DataLost, InvalidArgument):
+        with suppress(*_PARTITION_IS_GONE):
             await metadata.execute(partition_ino, EvictSession(mount))
 
     await gather_all([evict_from(each) for each in metadata.partition_inos])

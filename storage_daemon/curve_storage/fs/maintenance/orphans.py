@@ -30,7 +30,7 @@ from typing import Final
 from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, NotFound
-from curve_storage.fs.admin import fsck
+from curve_storage.fs.admin import eviction, fsck
 from curve_storage.fs.maintenance.bloom_filter import BloomFilter
 from curve_storage.fs.maintenance.references import Origin, Reference, open_view, read_references
 from curve_storage.fs.maintenance.session import MaintenanceSession
@@ -39,11 +39,9 @@ from curve_storage.fs.metadata.sessions import MountSession
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.partitions import DescribePartition
-from curve_storage.fs.protocol.requests.sessions import EvictSession, ListSessions
 from curve_storage.fs.protocol.requests.space import RecordOrphanScan
 from curve_storage.fs.protocol.requests.stores import GetStores
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
-from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB
 from curve_storage.untrusted import shell_word
 
@@ -82,15 +80,8 @@ async def end_abandoned_sessions(cluster: Cluster, session: MaintenanceSession, 
     Otherwise their uncommitted objects would never become orphans. A silent mount that the MDS knows is left alone,
     because its node may return and commit its journal. Raises CurveError.
     """
-    name = session.filesystem.name
     for partition_ino in partition_inos:
-        listed = (await session.metadata.query(partition_ino, ListSessions())).sessions
-        if not (silent := {each.session for each in listed if not each.alive}):
-            continue
-        # A mount registers with the MDS before it starts its session, so this later reply includes every valid one.
-        known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
-        for session_id in sorted(silent - {mount.id for mount in known.mounts}):
-            await session.metadata.execute(partition_ino, EvictSession(session_id))
+        await eviction.evict_abandoned_sessions(cluster, session.filesystem.name, session.metadata, partition_ino)
 
 
 async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> OrphanReport:

@@ -222,7 +222,7 @@ class RescueProcedure:
                 epochs[key].append((entry.id, epoch))
         for key in sorted(new):
             rescue = rescues[key]
-            # The backup may lack volumes that have chunks in the copyset. Only the survivor knows those.
+            # The backup, and even the survivor, may lack volumes that have chunks in the copyset.
             if not rescue.is_fenced:
                 epochs[key].append((ALL_VOLUMES, context.next_epoch(0)))
             order = Order(

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state import key_records, restore_findings
-from curve_storage.mds.state.records import EtcdRecord, FilesystemRecord, MountRecord
+from curve_storage.mds.state.records import EtcdRecord, FilesystemRecord, FindingRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.inventory import PartitionInventory
@@ -54,16 +54,21 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         # Each partition lists its live sessions (`mounts`) and its closed ones (`ended`). A mount that has ended in any
         # partition counts as ended.
         ended = {mount for partition in partitions for mount in partition.ended}
+        if not tables.rescuing.isdisjoint(each.copyset for each in found):
+            # The survivor has ended all its sessions, but those mounts still work in other partitions. They keep or get
+            # a record, so that the rescue notes their IDs when it removes the records.
+            ended = set()
         # The partitions do not know of the mounts that the rescue of an object store has ended.
-        ended.update(record.ended_mounts if record is not None else ())
+        earlier = record or tables.findings.get((restore_findings.FILESYSTEM, filesystem_id))
+        ended.update(earlier.ended_mounts if earlier is not None else ())
         alive = {mount for partition in partitions for mount in partition.mounts} - ended
-        # A rescue removes the records itself, after it has noted their IDs for the partitions that it does not touch.
-        if tables.rescuing.isdisjoint(each.copyset for each in found):
-            deletes += [each for each in mounts if each.id in ended]
+        deletes += [each for each in mounts if each.id in ended]
         puts += [
             MountRecord(id=each, filesystem=filesystem_id, node="", path="") for each in alive - tables.mounts.keys()
         ]
         corrected = _correct_filesystem(filesystem_id, record, found, sorted(tables.lost_copysets))
+        if isinstance(corrected, FindingRecord) and earlier is not None:
+            corrected = replace(corrected, ended_mounts=earlier.ended_mounts)
         if corrected != record:
             puts.append(corrected)
     return puts, deletes

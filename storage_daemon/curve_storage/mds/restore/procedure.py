@@ -299,7 +299,10 @@ class RestoreProcedure:
         tables = self._context.tables
         # A rescue reports only the data that has a record, and the backup and the survivors may both lack one.
         rescued_pools = sorted({pool for pool, _ in tables.rescuing})
-        return [restore_findings.pool_rescued(each, tables.pools[each].name) for each in rescued_pools] + [
+        findings: list[EtcdRecord] = [
+            restore_findings.pool_rescued(each, tables.pools[each].name) for each in rescued_pools
+        ]
+        return findings + [
             restore_findings.chunkserver_gone(record.id, describe_server(record))
             for record in tables.chunkservers.values()
             if record.admin != RETIRED

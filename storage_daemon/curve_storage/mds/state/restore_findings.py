@@ -32,6 +32,8 @@ def may_miss_data(tables: Tables) -> bool:
 
 def may_have_been_rescued(tables: Tables, finding: FindingRecord) -> bool:
     """Return whether a rescue may have affected the file system of a finding, which has no record to say so."""
+    if finding.ended_mounts:
+        return True
     # A survivor may have missed a whole partition, so the file system may have used any copyset of its pool.
     pools = {pool for pool, _ in finding.partitions}
     copysets = (tables.copysets[key] for pool in pools for key in tables.pool_copysets.get(pool, ()))

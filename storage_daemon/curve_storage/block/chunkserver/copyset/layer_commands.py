@@ -217,4 +217,5 @@ def _clone(tables: Tables, request: CloneRequest) -> CurveError | None:
     refusal = tables.layers.clone(request, pairs)
     if refusal is None:
         tables.allocations.add([(chunk, request.volume) for chunk, _ in pairs])
+        tables.writers.note_allocation(request.volume)
     return refusal

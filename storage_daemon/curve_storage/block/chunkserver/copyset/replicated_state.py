@@ -272,18 +272,11 @@ class ReplicatedState:
     def _fence(self, header: bytes) -> CurveError | None:
         volume, epoch = commands.parse_fence(header)
         if volume == ALL_VOLUMES:
-            self._fence_all(epoch)
+            self.writers.fence_all(self.allocations.volumes.values(), epoch)
             return None
         known = self.writers.epoch(volume)
         self.writers.fence(volume, epoch)
         return fenced_error(volume, known) if epoch < known else None
-
-    def _fence_all(self, least_epoch: int) -> None:
-        """Give each volume that has chunks here a new epoch, which is `least_epoch` unless it has reached that."""
-        for volume in sorted(set(self.allocations.volumes.values())):
-            known = self.writers.epoch(volume)
-            if known != DELETED:
-                self.writers.fence(volume, max(least_epoch, known + 1))
 
     def _allocate(self, header: bytes, payload: memoryview, *, is_unrestored: bool) -> None:
         # This number orders the allocations of a chunk after a restore of the metadata.
@@ -293,6 +286,7 @@ class ReplicatedState:
         self.allocations.add(live, is_unrestored, allocation_generation)
         # FILL commands bypass the layer table, so enter each base now, as visible to the volume and all its snapshots.
         for chunk, owner in live:
+            self.writers.note_allocation(owner)
             if owner in self.layers.volumes and chunk in self.allocations.unrestored:
                 self.layers.add_base(chunk, owner)
 
