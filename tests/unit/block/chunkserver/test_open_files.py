@@ -329,10 +329,14 @@ async def test_cancelled_open_keeps_no_descriptor(tmp_path: Path, parts: SimpleN
     await machine.checkpoint()
     machine.chunks.close(machine.chunks.get(1))
     before = len(os.listdir("/proc/self/fd"))
+    is_cancelled = threading.Event()
     with ThreadPoolExecutor(1) as thread:
+        # The thread could otherwise open the file before the task waits for it, and leave nothing to cancel.
+        thread.submit(is_cancelled.wait, 60)
         opening = asyncio.ensure_future(machine.chunks.prefetch(1, thread))
         await asyncio.sleep(0)
         opening.cancel()
+        is_cancelled.set()
     await asyncio.wait([opening])
     # The task's exception refers to the frames that were cancelled.
     del opening
