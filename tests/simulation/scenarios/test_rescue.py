@@ -21,6 +21,8 @@ from curve_storage.cli.commands import filesystem_partitions, filesystem_space, 
 from curve_storage.cli.commands.rescue import accept_rescue
 from curve_storage.cli.main import app
 from curve_storage.client import metadata_backup
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.consensus.api import GroupStatus, Role
@@ -62,7 +64,7 @@ from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, GiB, KiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.steady_load import retry_until_ready
-from tests.simulation.cluster.world import StorageMachine
+from tests.simulation.cluster.world import MDS, StorageMachine
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers, retry
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.store import Store
@@ -2251,7 +2253,8 @@ def test_rescue_of_a_store_ends_the_mounts_of_a_file_system_that_awaits_its_adop
 
 
 @slow
-def test_acceptance_shuts_out_a_silent_mount_that_the_restored_metadata_lacks() -> None:
+@pytest.mark.parametrize("returns", [False, True])
+def test_acceptance_shuts_out_a_silent_mount_that_the_restored_metadata_lacks(returns: bool) -> None:
     async def scenario(site: Rescuer) -> None:
         await mount_beside_store(site, FILESYSTEM)
         backup = site.back_up_metadata()
@@ -2265,6 +2268,8 @@ def test_acceptance_shuts_out_a_silent_mount_that_the_restored_metadata_lacks() 
             await lose_metadata(site, backup)
 
         await site.rescue_after(partial(site.write, "/store", "wxyz"), outage)
+        if returns:
+            await silent.execute(ROOT_INO, RenewSession(limit=3_600_000))
         await accept_rescue(site.connection)
         with pytest.raises(Fenced):
             await create_file(silent, "late")
@@ -2306,3 +2311,46 @@ def test_rescue_during_a_restore_remembers_the_mounts_that_it_has_ended() -> Non
         assert not site.tables.mounts
 
     run(scenario, files=True)
+
+
+async def rescue_during_a_restore(site: Rescuer) -> tuple[StorageMachine, StorageMachine]:
+    """Rescue and rebuild the pool of a volume /v. Return a disk that leads a copyset, and one that leads none."""
+    await site.create("/v", "abcd")
+    await site.rescue_after(partial(asyncio.sleep, 0), partial(lose_metadata, site, site.back_up_metadata()))
+    await site.accept("/v")
+    await asyncio.sleep(10)
+    leaders = [each for each in site.disks if any(status.role is Role.LEADER for status in site.statuses(each))]
+    return leaders[-1], next(each for each in reversed(site.disks) if each not in leaders)
+
+
+@slow
+def test_follower_serves_near_reads_after_a_rescue_during_a_restore() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, follower = await rescue_during_a_restore(site)
+        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=site.process, deadline=5.0, node=follower.process.name)
+        device = await BlockVolume.open(cluster, path="/v", timeout=60)
+        for _ in range(20):
+            await device.read(0, 16 * BLOCK_SIZE)
+            await asyncio.sleep(3)
+        assert cluster.read_bytes_by_distance()["node"]
+
+    run(scenario)
+
+
+@slow
+def test_lagging_replica_does_not_fence_a_volume_that_is_newer_than_a_rescue_during_a_restore() -> None:
+    async def scenario(site: Rescuer) -> None:
+        leader, follower = await rescue_during_a_restore(site)
+        site.cut([follower], [each for each in site.disks if each is not follower])
+        await site.call(site.mds.namespace.CreateVolume, pb.CreateVolumeRequest(path="/new", size=2 * GiB))
+        device = await site.attach("/new")
+        for offset in OFFSETS:
+            await device.write(offset, b"n" * BLOCK_SIZE)
+        site.stop(leader)
+        site.start(leader)
+        for _ in range(30):
+            for data in await asyncio.gather(*(device.read(offset, BLOCK_SIZE) for offset in OFFSETS)):
+                assert bytes(data) == b"n" * BLOCK_SIZE
+            await asyncio.sleep(0.1)
+
+    run(scenario)

@@ -41,6 +41,7 @@ from curve_storage.errors import (
     ChunkNotExist,
     DiskFailed,
     InvalidArgument,
+    Unavailable,
 )
 from curve_storage.wire.messages import (
     MAX_PAYLOAD,
@@ -290,6 +291,17 @@ def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
 
 
 def check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
-    # A snapshot never changes, so a new attachment of its volume does not fence its readers.
-    if meta.epoch < copyset.writers.read_epoch(meta.volume) and not meta.sn:
-        raise fenced_error(meta.volume, copyset.writers.read_epoch(meta.volume))
+    """Raise Fenced if a newer attachment has the volume, or Unavailable if that cannot be told after a rescue."""
+    volume = meta.volume
+    # A snapshot never changes, so a new attachment of its volume does not fence its readers. A follower that confirms
+    # its state with the leader names no volume.
+    if meta.epoch >= copyset.writers.read_epoch(volume) or meta.sn or not volume:
+        return
+    if meta.epoch < copyset.writers.epoch(volume):
+        raise fenced_error(volume, copyset.writers.epoch(volume))
+    # Fenced would be final, but the volume may be a new one whose allocation this replica has yet to apply.
+    raise Unavailable(
+        "cannot read the volume: this replica has been rescued, and does not know it yet",
+        where=f"volume {volume}",
+        todo="Retry the read",
+    )

@@ -76,19 +76,23 @@ async def evict_ended_mounts(cluster: Cluster, filesystem: pb.Filesystem) -> Non
         # Restored metadata may lack a mount that is cut off, so that the rescue could not note its ID.
         for partition_ino in metadata.partition_inos:
             with suppress(*_PARTITION_IS_GONE):
-                await evict_abandoned_sessions(cluster, filesystem.name, metadata, partition_ino)
+                await evict_abandoned_sessions(cluster, filesystem.name, metadata, partition_ino, with_live_mounts=True)
 
 
 async def evict_abandoned_sessions(
-    cluster: Cluster, name: str, metadata: RemoteMetadataClient, partition_ino: int
+    cluster: Cluster, name: str, metadata: RemoteMetadataClient, partition_ino: int, *, with_live_mounts: bool = False
 ) -> None:
-    """End the sessions of a partition that have gone silent and are not mounts at the MDS. Raises CurveError."""
+    """End the sessions of a partition that have gone silent and are not mounts at the MDS. Raises CurveError.
+
+    With `with_live_mounts`, a mount that the MDS lacks is ended even if it is not silent.
+    """
     listed = (await metadata.query(partition_ino, ListSessions())).sessions
-    if not (silent := {each.session for each in listed if not each.alive}):
+    suspects = {each.session for each in listed if not each.alive or (with_live_mounts and not each.is_maintenance)}
+    if not suspects:
         return
     # A mount registers with the MDS before it starts its session, so this later reply includes every valid one.
     known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
-    for session_id in sorted(silent - {mount.id for mount in known.mounts}):
+    for session_id in sorted(suspects - {mount.id for mount in known.mounts}):
         await metadata.execute(partition_ino, EvictSession(session_id))
 
 

@@ -316,7 +316,12 @@ def _peek_inode(partition: Partition, ino: int) -> InodeReply:
 def _list_sessions(partition: Partition) -> SessionsReply:
     return SessionsReply(
         sessions=[
-            SessionInfo(session, sessions.is_alive(partition, session), entry.stores_version)
+            SessionInfo(
+                session,
+                sessions.is_alive(partition, session),
+                entry.stores_version,
+                sessions.load(partition, session).is_maintenance,
+            )
             for session, entry in sessions.list_open(partition).items()
         ]
     )

@@ -40,6 +40,7 @@ class SessionInfo(msgspec.Struct, array_like=True):
     session: int
     alive: bool
     stores_version: int
+    is_maintenance: bool = False
 
 
 class RenewReply(Reply):
