@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import statistics
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -80,7 +81,7 @@ class FastSite(Site):
         assert bytes(await self.device.read(0, BLOCK_SIZE)) == self.last_written
 
 
-def run(scenario: Callable[[FastSite], Awaitable[None]]) -> None:
+def run(scenario: Callable[[FastSite], Awaitable[None]], seed: int = 5) -> None:
     """Run a scenario from a moment at which the leader holds writes back from `near`."""
 
     async def prepare_and_run(admin: Administrator) -> None:
@@ -91,7 +92,7 @@ def run(scenario: Callable[[FastSite], Awaitable[None]]) -> None:
         await site.write_until_near_lags()
         await scenario(site)
 
-    world = World(5)
+    world = World(seed)
     world.storm = False
     # A full WAL would delay writes too.
     world.log_segments = (64,)
@@ -168,13 +169,18 @@ def test_preferred_follower_that_becomes_slightly_slower_is_replaced() -> None:
 
 
 def test_followers_that_are_often_slow_but_never_late_hardly_slow_writes_down() -> None:
+    counts = []
+
     async def scenario(site: FastSite) -> None:
         # Relying on either follower all the time would delay about one write in five.
         site.set_disk(site.far, *[FAST_DISK_SECONDS] * 4, NEVER_LATE_DISK_SECONDS)
         site.set_disk(site.near, *[FAST_DISK_SECONDS] * 5, NEVER_LATE_DISK_SECONDS)
-        assert count_slow(await site.write(400)) <= 40
+        counts.append(count_slow(await site.write(400)))
 
-    run(scenario)
+    # The count depends on how the two disks' cycles happen to overlap, so one schedule says little.
+    for seed in range(1, 6):
+        run(scenario, seed)
+    assert statistics.median(counts) <= 40
 
 
 def test_followers_are_compared_again_after_a_second() -> None:
