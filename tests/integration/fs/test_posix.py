@@ -450,7 +450,8 @@ for number in range(1 << 30):
 
 @pytest.mark.parametrize("mount", ["same", "other"])
 def test_worker_that_relocks_at_once_does_not_starve_a_waiter(here: Path, there: Path, mount: str) -> None:
-    (here / "file").write_bytes(b"0")
+    # The file has its final size, because a read without the lock may see new bytes together with the old size.
+    (here / "file").write_bytes(b"%9d" % 0)
     path = (here if mount == "same" else there) / "file"
     with subprocess.Popen([sys.executable, "-c", BUSY_WORKER, here / "file"]) as worker, path.open("rb", 0) as file:
         try:
