@@ -1024,6 +1024,7 @@ def test_restore_ends_although_a_copyset_is_partly_created(created: int, lost_me
             await site.rescue(*lost)
         await site.until("the restore ends", lambda: not site.tables.restore)
         await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
         await site.until("the cluster is healthy", lambda: not site.reasons())
         await site.create("/v", "abcd")
 
