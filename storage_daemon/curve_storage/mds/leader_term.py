@@ -8,7 +8,7 @@ tasks end. See `topology.metadata_version`.
 For that comparison, the metadata has a version number, the *stamp*, which a background task raises as it changes. Each
 chunkserver stores the newest stamp that it has seen on its disk, as its *mark*.
 
-A *rescue* makes the copysets that have lost their quorum for good continue from a surviving replica.
+A *rescue* makes the copysets that have permanently lost their quorum continue from a surviving replica.
 
 A *restore* of the metadata has two stages, during which `tables.restore` exists. A backup is first *loaded* into etcd,
 and `RestoreProcedure` then brings it up to date from the chunkservers. Each new term starts that procedure again.

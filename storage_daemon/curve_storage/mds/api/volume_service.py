@@ -259,7 +259,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 with_key=request.with_key,
             )
         )
-        # Opening counts as a sign of life of the volume's node. If this session serves as that node's heartbeat, the
+        # Opening shows that the volume's node is alive. If this session serves as that node's heartbeat, the
         # result tells the client how often to refresh it.
         heartbeat_ms = term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
         if opened.session.write:

@@ -6,7 +6,7 @@ version of its membership, and an order names the epoch for which the MDS has pl
 A copyset is a Raft *group*. `Copysets` lists the replicas on the disk: `by_group` has those in service, `damaged` those
 that are corrupt, and `newer` those whose files a newer release has written.
 
-A RESCUE order is for a copyset that has lost its quorum for good. It makes this replica the only voter. The replica may
+A RESCUE order is for a copyset that will never regain its quorum. It makes this replica the only voter. The replica may
 lack acknowledged writes, so it first commits commands that fence the copyset's former clients.
 """
 

@@ -237,7 +237,7 @@ class PageJournal:
                 JOURNAL_START + self._used, encode_record(self._superblock.lap_id, count, self._writing)
             )
         except Exception as error:
-            # `fail` makes the device unusable for good, and `check` then raises its error.
+            # `fail` makes the device permanently unusable, and `check` then raises its error.
             self._device.fail(error if isinstance(error, NoSpace) else self._device.unusable(error))
             self._device.check()
         self._journaled.update(self._writing)
