@@ -15,7 +15,7 @@ type Rates = dict[str, list[float]]
 
 
 class Part(StrEnum):
-    """A group of jobs. Each system is started anew for each part."""
+    """A group of jobs. Each system gets a new cluster for each part."""
 
     VOLUMES = "volumes"
     DATABASES = "databases"

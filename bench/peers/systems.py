@@ -89,7 +89,7 @@ class Curve:
 
 
 class Ceph:
-    """Ceph RBD and CephFS, through their clients in user space."""
+    """Runs a Ceph cluster, and reaches its RBD images and CephFS through the clients in user space."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

@@ -164,7 +164,8 @@ class Coordinator:
         ended = threading.Event()
 
         def finish(migrator: Migrator) -> None:
-            # After a first pass, little is left to copy, so all such PVCs go at once. The others take turns.
+            # After a first pass, little is left to copy, so all such PVCs are finished in parallel. The semaphore
+            # limits how many of the others are copied at the same time.
             with nullcontext() if migrator.has_first_pass else whole_copies:
                 migrator.run(self._timeout, Goal.SWITCHED)
 

@@ -158,7 +158,7 @@ class Monitor:
         await self._updated.wait()
 
     def _record(self, state: ClusterState, rates: Rates, causes: list[Finding]) -> None:
-        """Update the activity log, `outage`, `shown`, and the charts of the pools and of the total load."""
+        """Update the displayed state, the outage message, the activity log and the charts from a new state."""
         self.activity.extend(compare_states(self.shown, state))
         self.activity.extend(compare_findings(self.causes, causes, state.time))
         self.outage = "" if state.status else "no MDS answers"
