@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import selectors
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -25,32 +24,6 @@ from curve_storage.telemetry import logs
 from curve_storage.telemetry.loops import LoopCollector, check_liveness
 
 DAY = 86400.0
-
-
-class _SkippingSelector(selectors.DefaultSelector):
-    """Advances the time instead of waiting, so that days pass at once and timers fire at exact times."""
-
-    now = 0.0
-
-    def select(self, timeout: float | None = None) -> Any:
-        self.now += timeout or 0.0
-        return super().select(0)
-
-
-class _VirtualLoop(asyncio.SelectorEventLoop):
-    def __init__(self) -> None:
-        self._skipping = _SkippingSelector()
-        super().__init__(self._skipping)
-
-    def time(self) -> float:
-        return self._skipping.now
-
-
-@pytest.fixture
-def event_loop_policy() -> asyncio.AbstractEventLoopPolicy:
-    policy = asyncio.DefaultEventLoopPolicy()
-    policy._loop_factory = _VirtualLoop  # type: ignore[attr-defined]
-    return policy
 
 
 class Rounds:
