@@ -335,7 +335,7 @@ files_lost:
   explains: [mount_failed, maintenance_failing, backup_failed, backup_stale]
   remedy: >-
     Delete the file system, and restore its PVCs from backups. If only an object store is affected, you can keep the
-    other files with `curve rescue --accept-loss VOLUME` and `curve fs rebuild-store VOLUME`.
+    other files with `curve rescue --accept-loss VOLUME`, which ends the mounts, and `curve fs rebuild-store VOLUME`.
   runbook: CurveDataLost
 volumes_damaged:
   effect: degraded

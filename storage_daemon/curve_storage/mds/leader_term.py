@@ -164,7 +164,6 @@ class LeaderTerm:
             cuts,
             self.facts,
         )
-        self.loss_acceptance = LossAcceptance(self.context, self.segments, self.allocations)
         self.instant_restores = InstantRestores(self.context, self.segments)
         # A *flush* asks the node that writes to a volume to write back its cache.
         self.flushes = Flushes(self.context.rng)
@@ -191,11 +190,15 @@ class LeaderTerm:
         self.pool_deletion = PoolDeletion(self.context, self.pools, self.space)
         self.scheduler_loop = SchedulerLoop(self.context)
         self.filesystems = FilesystemRegistry(self.context, self.pools)
+        filesystem_rescue = FilesystemRescue(self.context, self.filesystems)
+        self.loss_acceptance = LossAcceptance(
+            self.context, self.segments, self.allocations, filesystem_rescue.fence_store_users
+        )
         self.rescue = RescueProcedure(
             self.context,
             transport,
             VolumeRescue(self.context, caller, self.sessions, self.allocations, cuts, self.facts, pending_clones),
-            FilesystemRescue(self.context, self.filesystems),
+            filesystem_rescue,
         )
         self.heartbeats = HeartbeatHandler(
             self.context,

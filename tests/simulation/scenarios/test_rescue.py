@@ -2355,3 +2355,24 @@ def test_lagging_replica_does_not_fence_a_volume_that_is_newer_than_a_rescue_dur
             await asyncio.sleep(0.1)
 
     run(scenario)
+
+
+@slow
+@pytest.mark.parametrize(("path", "ends_mounts"), [("/store", True), ("/other", False)])
+def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) -> None:
+    """The mounts may have uploaded objects to the lost chunks, and must not commit them."""
+
+    async def scenario(site: Rescuer) -> None:
+        await mount_beside_store(site, FILESYSTEM)
+        await site.create("/other", "abcd")
+        await site.lose(*site.disks)
+        site.replace(*site.disks)
+        await site.rescue(*site.disks)
+        await site.until("the copysets are given up", lambda: site.tables.lost_copysets)
+        lost = site.tables.lost_copysets
+        await site.until("they have successors", lambda: all(each.successor for each in lost.values()))
+        await retry_until_ready(lambda: site.mds.topology.AcceptLoss(pb.VolumeRef(path=path), timeout=30))
+        assert bool(site.tables.mounts) != ends_mounts
+        assert (FILESYSTEM in site.reasons().get("data_rescued", "")) == ends_mounts
+
+    run(scenario, intact_metaservers=3)

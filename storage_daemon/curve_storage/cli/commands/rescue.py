@@ -52,7 +52,8 @@ def rescue(
     Data that has lost its quorum continues from its most current replica, which may lack acknowledged writes. Its
     volumes and file systems must be attached or mounted again. A lost disk can never rejoin with its data.
 
-    Data without any replica fails with an I/O error, until you delete its volume or use --accept-loss.
+    Data without any replica fails with an I/O error, until you delete its volume or use --accept-loss. For an
+    object store, that option ends the mounts of its file systems.
 
     Without arguments, this lists the disks that are down, and shows the progress of a rescue.
     """

@@ -42,30 +42,47 @@ class FilesystemRescue:
         That includes a file system whose metadata is intact, but whose object store is on a volume that is being
         rescued. Its mounts would otherwise commit files whose objects they uploaded before the rescue lost them.
         """
-        context = self._context
         pools = {pool for pool, _ in copysets}
         async with self._registry.lock:
             store_users = self._find_users_of_fenced_stores()
-            for record in list(context.tables.filesystems.values()):
+            for record in list(self._context.tables.filesystems.values()):
                 # After a restore of the metadata, the record may lack a partition in these copysets. The restore
                 # therefore marks all file systems of the pool, and those are fenced too.
                 is_marked = record.rescued_ms and any(pool in pools for pool, _ in record.partitions)
                 if not is_marked and copysets.isdisjoint(record.partitions) and record.name not in store_users:
                     continue
-                mounts = self._registry.mounts(record.id)
-                # The IDs are stored first, because the order to the survivor needs them even after a crash.
-                rescued = replace(record, ended_mounts=self._list_mounts(record), rescued_ms=max(1, context.now_ms()))
-                await context.state.commit(replace(rescued, history=context.rng.getrandbits(63)))
-                async for batch in batches(mounts, MAX_CHANGES):
-                    await context.state.commit(delete=batch)
-                context.on_event("filesystem_fenced", {"filesystem": record.name, "mounts": len(mounts)})
-            await self._remove_unadopted_mounts(pools)
+                await self._fence_filesystem(record)
+            await self._remove_unadopted_mounts(pools, is_store_fenced=bool(self._list_fenced_stores()))
 
-    async def _remove_unadopted_mounts(self, pools: Set[int]) -> None:
+    async def fence_store_users(self, volume: EntryRecord) -> None:
+        """Remove the mounts of the file systems that have objects in a volume, and mark the file systems as rescued.
+
+        Call this before the volume's lost data becomes zeros. A mount would otherwise commit files whose objects it
+        uploaded before the loss. This does nothing unless the volume is an object store that is in use.
+        """
+        tables = self._context.tables
+        if volume.id not in tables.store_volumes or volume.is_deleted:
+            return
+        async with self._registry.lock:
+            users = find_store_users(tables.filesystems.values(), volume)
+            for record in [each for each in tables.filesystems.values() if each.name in users]:
+                await self._fence_filesystem(record)
+            await self._remove_unadopted_mounts(frozenset(), is_store_fenced=True)
+
+    async def _fence_filesystem(self, record: FilesystemRecord) -> None:
+        context = self._context
+        mounts = self._registry.mounts(record.id)
+        # The IDs are stored first, because the order to the survivor needs them even after a crash.
+        rescued = replace(record, ended_mounts=self._list_mounts(record), rescued_ms=max(1, context.now_ms()))
+        await context.state.commit(replace(rescued, history=context.rng.getrandbits(63)))
+        async for batch in batches(mounts, MAX_CHANGES):
+            await context.state.commit(delete=batch)
+        context.on_event("filesystem_fenced", {"filesystem": record.name, "mounts": len(mounts)})
+
+    async def _remove_unadopted_mounts(self, pools: Set[int], *, is_store_fenced: bool) -> None:
         """Remove the mounts of the unadopted file systems that may be affected. Those get the mark when adopted."""
-        # The stores of such a file system are unknown, so it may use any that is being rescued.
-        is_store_fenced = bool(self._list_fenced_stores())
         for finding in self._list_unadopted():
+            # The stores of such a file system are unknown, so it may use any of them.
             if is_store_fenced or any(pool in pools for pool, _ in finding.partitions):
                 await self._context.state.commit(replace(finding, ended_mounts=self._list_mounts(finding)))
                 async for batch in batches(self._registry.mounts(finding.id), MAX_CHANGES):

@@ -9,6 +9,8 @@ The volume's snapshots share its chunks, and get the zeros too. That includes it
 replaced and which are kept for snapshots. A clone has its own chunks, and its loss is accepted separately.
 """
 
+from collections.abc import Awaitable, Callable
+
 from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
@@ -24,13 +26,24 @@ from curve_storage.model.lost_ranges import LOST_LABEL, REPLICATION_LABEL, LostR
 
 
 class LossAcceptance:
-    """Replaces the lost data of volumes with zeros, on an administrator's request."""
+    """Replaces the lost data of volumes with zeros, on an administrator's request.
 
-    def __init__(self, context: MdsContext, segments: Segments, allocations: ChunkAllocations) -> None:
+    Args:
+        fence_store_users: Ends the mounts of the file systems that keep objects in a volume, if there are any.
+    """
+
+    def __init__(
+        self,
+        context: MdsContext,
+        segments: Segments,
+        allocations: ChunkAllocations,
+        fence_store_users: Callable[[EntryRecord], Awaitable[None]],
+    ) -> None:
         self._context = context
         self._tables = context.tables
         self._segments = segments
         self._allocations = allocations
+        self._fence_store_users = fence_store_users
 
     async def accept(self, volume: int, timeout: float) -> None:
         """Make the lost parts of a volume and of its snapshots read as zeros. This does nothing if there are none.
@@ -73,6 +86,9 @@ class LossAcceptance:
                     where=tables.path(entry),
                     todo="Start the disks that `curve status` reports as down, and retry",
                 )
+            if present:
+                # A mount may have uploaded objects to the lost chunks, and would commit them after the repair.
+                await self._fence_store_users(entry)
             if zeros:
                 entry = replace(entry, labels=entry.labels | {LOST_LABEL: str(zeros)})
                 await context.state.commit(entry)
