@@ -6,6 +6,7 @@ import os
 import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from itertools import combinations
 from types import SimpleNamespace
@@ -64,7 +65,7 @@ from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, GiB, KiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.steady_load import retry_until_ready
-from tests.simulation.cluster.world import MDS, StorageMachine
+from tests.simulation.cluster.world import MDS, ClientMachine, StorageMachine
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers, retry
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.store import Store
@@ -2376,3 +2377,61 @@ def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) 
         assert (FILESYSTEM in site.reasons().get("data_rescued", "")) == ends_mounts
 
     run(scenario, intact_metaservers=3)
+
+
+@slow
+@pytest.mark.parametrize("lag", [180.0, 3 * 86400.0])
+def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_clock_is_behind(lag: float) -> None:
+    """The device's node cannot reach the MDS, so only its epoch can stop it."""
+    events: list[str] = []
+
+    class Node(ClientMachine):
+        async def work(self, cluster: Cluster) -> None:
+            holder = holder_messages.encode(NodeHolder("node"))
+            request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path="/v"), holder=holder)
+            epoch = (await cluster.mds.namespace.AttachVolume(request)).epoch
+            device = await BlockVolume.open(cluster, path="/v", epoch=epoch, timeout=None)
+            await device.write(0, b"x" * BLOCK_SIZE)
+            events.append("written")
+            while "accepted" not in events:
+                await asyncio.sleep(0.1)
+            with suppress(Fenced, TimeoutError):
+                await asyncio.wait_for(device.write(0, b"!" * BLOCK_SIZE), 60)
+            events.append("written again")
+
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await asyncio.sleep(2)
+        backup = site.back_up_metadata()
+        old_etcd = site.world.etcd.backup()
+        site.nodes.append(node := Node(site.world, "node"))
+
+        def shift_clocks(seconds: float) -> None:
+            for process in site.world.daemons():
+                process.wall_offset += seconds
+
+        async def attach_and_cut_off() -> None:
+            await asyncio.sleep(30)
+            site.start(node)
+            await site.until("it is written", lambda: events)
+            site.cut([node], site.world.mds)
+
+        async def forget_the_attachment() -> None:
+            shift_clocks(-lag)
+            await site.revert_etcd(old_etcd)
+            await lose_metadata(site, backup)
+
+        await site.rescue_after(attach_and_cut_off, forget_the_attachment)
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.accept("/v")
+        await site.write("/v", "w...")
+        # Until the clocks are corrected, the device's token may be refused because it is from the future.
+        shift_clocks(lag)
+        await asyncio.sleep(10)
+        events.append("accepted")
+        await site.until("the device has tried to write", lambda: "written again" in events)
+        await site.attach("/v")
+        await site.expect({"/v": "wbcd"})
+
+    run(scenario)
