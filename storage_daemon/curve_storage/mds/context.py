@@ -25,11 +25,10 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts
+from curve_storage.wire.messages import MAX_LOST_EPOCHS
 
 MAX_PLAUSIBLE_TIME = 3 << 30
 """The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
-_LOST_EPOCHS = 1000
-"""The most epochs that a volume is assumed to have had since the latest one of which a record has survived."""
 _MAX_CLOCK_LAG = 365 * 86400
 """By how many seconds the clock may be behind when records of epochs have been lost."""
 
@@ -135,7 +134,7 @@ class MdsContext:
         exceeds both, even if the clock is now behind, as it can be if few servers have survived.
         """
         # The lag is added to the clock and not to the epoch, so that repeated calls do not use up the 32 bits.
-        return max(highest_known + _LOST_EPOCHS, self.wall_seconds() + _MAX_CLOCK_LAG)
+        return max(highest_known + MAX_LOST_EPOCHS, self.wall_seconds() + _MAX_CLOCK_LAG)
 
     # ---- Pools and disks
 

@@ -2380,8 +2380,10 @@ def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) 
 
 
 @slow
-@pytest.mark.parametrize("lag", [180.0, 3 * 86400.0])
-def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_clock_is_behind(lag: float) -> None:
+@pytest.mark.parametrize(("lag", "is_restored"), [(180.0, False), (180.0, True), (3 * 86400.0, True)])
+def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_clock_is_behind(
+    lag: float, is_restored: bool
+) -> None:
     """The device's node cannot reach the MDS, so only its epoch can stop it."""
     events: list[str] = []
 
@@ -2401,7 +2403,7 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
 
     async def scenario(site: Rescuer) -> None:
         await site.create("/v", "abcd")
-        await asyncio.sleep(2)
+        await asyncio.sleep(10)
         backup = site.back_up_metadata()
         old_etcd = site.world.etcd.backup()
         site.nodes.append(node := Node(site.world, "node"))
@@ -2417,13 +2419,19 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
             site.cut([node], site.world.mds)
 
         async def forget_the_attachment() -> None:
+            for mds in site.world.mds:
+                site.world.kill(mds.process, power=True)
             shift_clocks(-lag)
             await site.revert_etcd(old_etcd)
-            await lose_metadata(site, backup)
+            site.start(*site.world.mds)
+            await asyncio.sleep(20)
+            if is_restored:
+                await lose_metadata(site, backup)
 
         await site.rescue_after(attach_and_cut_off, forget_the_attachment)
-        await site.until("the restore ends", lambda: not site.tables.restore)
-        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        if is_restored:
+            await site.until("the restore ends", lambda: not site.tables.restore)
+            await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         await site.accept("/v")
         await site.write("/v", "w...")
         # Until the clocks are corrected, the device's token may be refused because it is from the future.
