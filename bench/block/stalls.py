@@ -32,6 +32,7 @@ from testkit.playground.cluster import (
     BenchmarkCluster,
     LogFunction,
     benchmark_cluster,
+    find_chunkserver,
     progress,
     require,
     workspace,
@@ -156,7 +157,7 @@ class Faults:
             leader = (await mds.topology.GetCopysets(wanted, timeout=20)).copysets[0].leader
             listed = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=20)
             server = next(each.server for each in listed.chunkservers if each.id == leader)
-            return f"chunkserver{server.removeprefix('server')}"
+            return find_chunkserver(self._rig.playground, server)
 
         return self._query(ask)
 

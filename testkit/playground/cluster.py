@@ -19,6 +19,7 @@ from pathlib import Path
 
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.layout import kind_of
 from curve_storage.playground.processes import ProcessIdentity, command_line, find_marked, terminate
 from curve_storage.playground.state import Place
 from curve_storage.startup.tls_mode import TlsMode
@@ -95,6 +96,12 @@ def remove_stale_runs(root: Path, report: LogFunction) -> list[Path]:
             shutil.rmtree(directory, ignore_errors=True)
             gone.append(directory)
     return gone
+
+
+def find_chunkserver(playground: Playground, node: str) -> str:
+    """Return the name of the first chunkserver on a node, such as "chunkserver2"."""
+    layout = playground.layout()
+    return next(name for name in layout.programs() if kind_of(name) == "chunkserver" and layout.node_of(name) == node)
 
 
 def passes(size: int, log_size: int = LOG_SIZE) -> int:

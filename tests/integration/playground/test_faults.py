@@ -16,6 +16,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import send
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from testkit.playground.cluster import find_chunkserver
 from tests.integration.playground.checker import Checker
 
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -69,7 +70,7 @@ async def busiest_chunkserver(cluster: Cluster, playground: Playground) -> str:
     reply = await cluster.mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=10)
     limit = max(reply.chunkservers, key=lambda c: c.leaders)
     assert limit.leaders > 0
-    return f"chunkserver{limit.server.removeprefix('server')}"
+    return find_chunkserver(playground, limit.server)
 
 
 async def test_io_continues_after_leader_chunkserver_is_killed(playground: Playground) -> None:

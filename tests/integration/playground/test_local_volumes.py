@@ -35,8 +35,10 @@ def test_lost_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one(
         shutil.rmtree(playground.layout().chunkserver_data(2))
         sync = ThreadPoolExecutor(1).submit(os.fsync, file.fileno())
         deadline = time.monotonic() + 60
-        while "PVC shop/data-0" not in (status := curve("status", "-o", "json").stdout):
+        # The PVC can be reported as stalled before its disk counts as down.
+        while "local_volumes_unavailable" not in (status := curve("status", "-o", "json").stdout):
             assert time.monotonic() < deadline, status
+        assert "PVC shop/data-0" in status
         assert json.loads(status)["health"] == "degraded"
 
         unconfirmed = curve("rescue", "playground", check=False)

@@ -66,10 +66,13 @@ async def test_two_erased_disks_are_rescued_by_name(own: Playground) -> None:
             assert (await curve("rescue", "server2", "chunkserver3", "--yes")).returncode == 0
         assert {each.id for each in await list_disks(cluster) if each.lost} == old
 
+        # The rescue reports the volume once it has fenced its clients, which would include this one.
+        async with asyncio.timeout(120):
+            while "/data may LACK the last writes" not in (await curve("status")).stdout:
+                await asyncio.sleep(0.3)
         volume = await BlockVolume.open(cluster, path="/data", timeout=60)
         assert bytes(await volume.read(0, len(DATA))) == DATA
         await volume.close()
-        assert "/data may LACK the last writes" in (await curve("status")).stdout
         accepted = await curve("rescue", "--accept")
         assert "1 volume(s)" in accepted.stdout
         assert "curve metadata backup" in " ".join((accepted.stdout + accepted.stderr).split())
