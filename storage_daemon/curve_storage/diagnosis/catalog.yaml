@@ -202,7 +202,9 @@ filesystem_missing:
   <<: *pending
   link: volume
   summary: The PVC's file system does not exist or is not ready.
-  remedy: Create the CurveFilesystem, or correct the parameter `filesystem` of the StorageClass.
+  remedy: >-
+    Read the conditions of the CurveFilesystem. If there is none, create it, or correct the parameter `filesystem` of the
+    StorageClass.
 claim_too_large:
   <<: *pending
   link: volume
@@ -247,7 +249,9 @@ node_plugin_down:
   <<: *starting
   link: node plugin
   summary: No CSI node plugin is ready on the pod's node.
-  remedy: Check the node plugin's pod on that node, and the tolerations and node selector of its DaemonSet.
+  remedy: >-
+    Check the node plugin's pod on that node, and the tolerations and node selector of its DaemonSet. If the pod runs,
+    check the [kubelet directory](../how-to/install.md#a-different-kubelet-directory) with `kubectl curve preflight`.
 attached_elsewhere:
   <<: *starting
   summary: The volume is still in use on another node.

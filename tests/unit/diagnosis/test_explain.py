@@ -232,3 +232,24 @@ def test_refused_database_is_reported_while_its_event_is_recent_and_its_pods_are
     assert shared_claim_codes(event, time=700) == ["database_in_use"]
     assert not shared_claim_codes(event, time=700, nodes=("n2",))
     assert not shared_claim_codes(event, time=1000)
+
+
+def test_mount_by_a_driver_that_the_kubelet_has_not_registered_names_the_node_plugin() -> None:
+    message = (
+        'MountVolume.MountDevice failed for volume "pv" : driver name fs.csi.curve.io not found in the list of '
+        "registered CSI drivers"
+    )
+    event = kube.Event(kind="Pod", namespace="shop", name="n2", reason="FailedMount", message=message)
+    assert shared_claim_codes(event, time=60) == ["node_plugin_down"]
+
+
+def test_attachment_by_a_driver_that_the_kubelet_has_not_registered_names_the_node_plugin() -> None:
+    error = "CSINode n1 does not contain driver block.csi.curve.io"
+    objects = kube.Kubernetes(
+        claims=[kube.Claim(namespace="shop", name="data", phase="Bound", persistent_volume="pv")],
+        pods=[kube.Pod(namespace="shop", name="db", node="n1", claims=["data"])],
+        attachments=[kube.Attachment(persistent_volume="pv", node="n1", error=error)],
+    )
+    (finding,) = check_kubernetes(cluster(kubernetes=objects), objects)
+    assert finding.code == "node_plugin_down"
+    assert "kubelet directory" in finding.remedy

@@ -32,6 +32,8 @@ _STARTUP_SECONDS: Final = 60
 """Seconds after its creation during which one of Curve's pods may be unready without being reported."""
 _DATABASE_EVENT_SECONDS: Final = 900
 """Seconds for which the event about a refused database counts. It is repeated every ten minutes while that lasts."""
+_NOT_REGISTERED: Final = ("does not contain driver", "not found in the list of registered CSI drivers")
+"""What the external attacher and the kubelet report if the kubelet has not registered a node plugin."""
 # For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
     **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp", "CredentialsReplaced"), "False"),
@@ -276,6 +278,16 @@ class _ClaimChecker:
             yield _Problem(
                 "node_plugin_down", f"pod {pod.name} needs driver {driver.name} on node {pod.node}", f"node/{pod.node}"
             )
+        # The event may be about another volume of the pod, such as a ConfigMap.
+        mount_error = self._find_event(pod, "FailedMount")
+        is_mount_failing = f'"{claim.persistent_volume}"' in mount_error
+        # A node plugin is ready even if it waits in a directory that the kubelet does not use.
+        errors = [each.error for each in attachments if each.node == pod.node]
+        if is_mount_failing:
+            errors.append(mount_error)
+        for error in errors:
+            if any(text in error for text in _NOT_REGISTERED):
+                yield _Problem("node_plugin_down", error, f"node/{pod.node}")
         is_exclusive = not any(mode.endswith("Many") for mode in claim.access_modes)
         for each in attachments:
             if each.node == pod.node and each.error:
@@ -286,12 +298,11 @@ class _ClaimChecker:
                 if each.node in self._failed_nodes:
                     yield _Problem("node_not_ready", evidence, f"node/{each.node}")
                 yield _Problem("attached_elsewhere", evidence)
-        # The event may be about another volume of the pod, such as a ConfigMap.
-        if f'"{claim.persistent_volume}"' in (message := self._find_event(pod, "FailedMount")):
+        if is_mount_failing:
             # A shared volume has no attachments, so only the message tells that another node has it.
-            if IN_USE_ON_NODE in message and f"{IN_USE_ON_NODE} {pod.node}," not in message:
-                yield _Problem("attached_elsewhere", message)
-            yield _Problem("mount_failed", message)
+            if IN_USE_ON_NODE in mount_error and f"{IN_USE_ON_NODE} {pod.node}," not in mount_error:
+                yield _Problem("attached_elsewhere", mount_error)
+            yield _Problem("mount_failed", mount_error)
 
     def _check_databases(self, claim: Claim, pods: list[Pod]) -> _Problems:
         """Yield a database that a node was recently refused, unless the claim's pods are no longer on several nodes."""
