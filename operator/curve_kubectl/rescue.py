@@ -103,7 +103,8 @@ def wait_for_mds(kubectl: Kubectl, lost: Collection[str], *, is_confirmed: bool,
                 deadline = time.monotonic() + timeout
                 continue
             if status.etcd_outage is not None:
-                message = status.message
+                # Until the operator has acted, the status still offers the remedies for an outage. One erases etcd.
+                message = "the operator is restarting etcd" if is_ordered else status.message
         if time.monotonic() >= deadline:
             raise DeadlineExceeded(
                 f"cannot rescue the cluster, because no MDS has answered within {timeout:g} seconds: {message}",

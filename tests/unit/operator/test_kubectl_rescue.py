@@ -88,6 +88,14 @@ def test_restart_is_ordered_once_after_the_operator_has_noticed_the_outage() -> 
     assert kubectl.orders == ["t.a"]
 
 
+def test_remedies_for_the_outage_are_not_shown_after_the_restart_is_ordered(capsys: pytest.CaptureFixture[str]) -> None:
+    outage = status_with("a") | {"message": "recreate etcd empty"}
+    rescue.wait_for_mds(ScriptedKubectl(outage, outage), ["nb", "nc"], is_confirmed=True, timeout=60)
+    shown = capsys.readouterr().err
+    assert "the operator is restarting etcd" in shown
+    assert "recreate etcd empty" not in shown
+
+
 def test_repeated_command_only_waits_for_a_restart_that_has_begun() -> None:
     kubectl = ScriptedKubectl(status_with("", "a"))
     with pytest.raises(DeadlineExceeded, match="down"):
