@@ -196,7 +196,7 @@ spec:
                       stores that are added afterwards
                   size:
                     default: 10Gi
-                    description: Initial size of the volume. It can only be increased
+                    description: Initial size of the volume. Once the volume exists, it can only be increased
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string

@@ -49,7 +49,7 @@ class ObjectServer(Daemon):
     )
     size: SIZE = Field(
         default="10Gi",
-        description="Initial size of the volume. It can only be increased",
+        description="Initial size of the volume. Once the volume exists, it can only be increased",
     )
     max_size: SIZE = Field(
         default="100Gi",

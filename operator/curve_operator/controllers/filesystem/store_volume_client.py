@@ -16,7 +16,7 @@ from curve_operator.controllers.filesystem.actions import (
     VolumeCall,
 )
 from curve_operator.controllers.filesystem.observed import ReportedState, StoreVolume
-from curve_storage.errors import CurveError, NotFound
+from curve_storage.errors import CurveError, NotFound, PoolFull
 from curve_storage.model.holder import OperatorHolder
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
@@ -87,9 +87,14 @@ async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
     match call:
         case CreateVolume():
             path = names.store_volume(call.name)
-            await service.CreateVolume(
-                pb.CreateVolumeRequest(path=path, size=call.size, pool=call.pool, labels=labels, create_parents=True)
+            request = pb.CreateVolumeRequest(
+                path=path, size=call.size, pool=call.pool, labels=labels, create_parents=True
             )
+            try:
+                await service.CreateVolume(request)
+            except PoolFull as error:
+                todo = "Lower objectServer.size of the CurveFilesystem, or add disks"
+                raise PoolFull(error.what, where=error.where, todo=todo) from error
         case ExtendVolume():
             await service.ExtendVolume(pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=call.id), size=call.size))
         case LabelVolume():
