@@ -25,7 +25,8 @@ from testkit.testcluster.progress import Progress
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 GUIDE = ("recover-from-node-failure", "Rescue the cluster after losing most nodes or disks")
-LAST_STEPS = ("kubectl curve fs fsck", "kubectl curve rescue --accept", "kubectl curve status")
+WAIT = "kubectl -n curve-system wait"
+LAST_STEPS = ("kubectl curve fs fsck", "kubectl curve rescue --accept", "kubectl curve status", WAIT)
 WRITERS = ("stays", "moves")
 """Each has a database and a directory of the shared PVC. The first runs on the node that survives."""
 DATABASE = """
@@ -144,7 +145,7 @@ def test_cluster_is_rescued_from_one_node_and_then_upgraded(
         erase(node)
     names = " ".join(node.name for node in lost)
     arguments = {"rescue node-2 node-3": f"rescue --yes {names}", "node-2 node-3": names}
-    guides.follow(*GUIDE, arguments | {"kubectl curve": ":"})
+    guides.follow(*GUIDE, arguments | {"kubectl curve": ":", WAIT: ":"})
     site.wait("the status names the command", lambda: "kubectl curve rescue" in site.status()["message"])
     assert "kubectl curve rescue" in plugin.findings()[0]["remedy"]
     output = guides.follow(*GUIDE, arguments | dict.fromkeys(("kubectl delete", *LAST_STEPS), ":"))
