@@ -17,7 +17,7 @@ from curve_csi.proto import csi_pb2_grpc
 from curve_kubectl import restore
 from curve_operator.controllers.snapshot_schedule import kube_objects, reconcile, sweeps
 from curve_operator.kube.connection import connect
-from curve_storage.errors import CurveError
+from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB
 from testkit.docs.documents import ROOT, blocks
@@ -203,13 +203,14 @@ def test_snapshot_that_never_starts_keeps_its_claim_only_until_it_is_deleted(sit
         site.kubectl("patch", "vsclass/curve-snapshot", "--type=merge", '--patch={"parameters": {"unknown": null}}')
 
 
-def test_damaged_backup_object_is_named_and_the_claim_stays_pending(site: LocalInstallation) -> None:
+def test_damaged_backup_object_is_named_and_reads_of_its_data_fail(site: LocalInstallation) -> None:
     take(site, "damaged", volumeSnapshotClassName="curve-backup")
     data = max(site.bucket.rglob("data-*/pack-*"), key=lambda path: path.stat().st_mtime)
-    data.write_bytes(data.read_bytes()[:-1])
+    data.write_bytes(bytes(data.stat().st_size))
     site.plane.apply(claim("copy", snapshot="damaged"))
-    site.until("an event names the object", lambda: data.name in site.kubectl("get", "events"))
-    assert site.get("pvc", "copy")["status"]["phase"] == "Pending"
+    # The PVC is bound before its data is read from the bucket.
+    with pytest.raises(Corruption, match=data.name):
+        site.read("copy")
 
 
 def test_naming_a_bucket_backs_up_a_claim_and_a_failed_backup_does_not_block_its_deletion(

@@ -18,7 +18,6 @@ from curve_storage.diagnosis.collect import collect_state
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import CurveError, Fenced, PermissionDenied, Unauthenticated, Unavailable
 from curve_storage.mds.api.authorization import RULES
-from curve_storage.model.feature_level import LEVEL
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as pb
@@ -30,6 +29,7 @@ from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB
 from curve_storage.wire.tls import SERVER_NAME, build_context
 from curve_storage.wire.token import TokenVerifier
+from tests.integration.mds.conftest import FakeChunkServer, Groups
 from tests.support.etcd_cluster import EtcdCluster
 
 pytestmark = [
@@ -90,6 +90,13 @@ def client(clients: dict[str, MdsClient]) -> MdsClient:
     return clients["admin"]
 
 
+class FakeMetaserver(FakeChunkServer):
+    def registration(self) -> pb.RegisterChunkServerRequest:
+        request = super().registration()
+        request.kind = pb.POOL_KIND_META
+        return request
+
+
 async def test_each_certificate_role_is_limited_to_its_own_methods_and_resources(
     trio: Any, clients: dict[str, MdsClient], storage: Any, certificates: dict[str, TlsFiles], tmp_path: Path
 ) -> None:
@@ -100,7 +107,12 @@ async def test_each_certificate_role_is_limited_to_its_own_methods_and_resources
     state = await collect_state(clients["viewer"], certificates["viewer"], [])
     assert state.volumes and state.replica_sets and state.unknown.keys() == {"backups", "scrapes"}
     await storage.stop()
-    await filesystems(clients)
+    metaserver = FakeMetaserver(trio, Groups(), "m")
+    try:
+        await metaserver.start()
+        await filesystems(clients)
+    finally:
+        await metaserver.stop()
     await change_of_certificate(trio, certificates, tmp_path / "node")
 
 
@@ -242,13 +254,8 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
 
 async def filesystems(clients: dict[str, MdsClient]) -> None:
     admin, a, b = (clients[name].filesystems for name in ("admin", "a", "b"))
-    metaserver = pb.RegisterChunkServerRequest(
-        uuid="m", address="127.0.0.1:1", server="m", zone="m", capacity=GiB, kind=pb.POOL_KIND_META,
-        level=LEVEL,
-    )  # fmt: skip
-    await clients["chunkserver"].topology.RegisterChunkServer(metaserver)
     pool = pb.CreatePoolRequest(name="fs_meta", replicas=1, copysets=1, kind=pb.POOL_KIND_META)
-    await clients["admin"].topology.CreatePool(pool, timeout=1.5)
+    await clients["admin"].topology.CreatePool(pool, timeout=30)
     made = await admin.Create(files.CreateRequest(name="f", store="s3://b", store_options={"secret_access_key": "s"}))
     await admin.FinishCreation(files.IdRequest(id=made.filesystem.id))
 
