@@ -25,12 +25,9 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts
-from curve_storage.wire.messages import MAX_LOST_EPOCHS
 
 MAX_PLAUSIBLE_TIME = 3 << 30
 """The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
-_MAX_CLOCK_LAG = 365 * 86400
-"""By how many seconds the clock may be behind when records of epochs have been lost."""
 
 
 class Signer(Protocol):
@@ -126,15 +123,6 @@ class MdsContext:
     def next_epoch(self, previous: int) -> int:
         """Return the next fencing epoch or writer generation of a volume. Like a version, it never repeats."""
         return self.next_version(previous)
-
-    def next_epoch_after_loss(self, highest_known: int) -> int:
-        """Return an epoch above those of a volume that only lost disks and lost metadata have recorded.
-
-        Such an epoch is either the wall time at which it was issued, or a small step above `highest_known`. The result
-        exceeds both, even if the clock is now behind, as it can be if few servers have survived.
-        """
-        # The lag is added to the clock and not to the epoch, so that repeated calls do not use up the 32 bits.
-        return max(highest_known + MAX_LOST_EPOCHS, self.wall_seconds() + _MAX_CLOCK_LAG)
 
     # ---- Pools and disks
 

@@ -225,8 +225,6 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
 
 ALL_VOLUMES: Final = 0
 """In a fence, this ID stands for every volume. No real volume has it."""
-MAX_LOST_EPOCHS: Final = 1000
-"""How many epochs of a volume the survivor of a rescue is assumed to have missed at most."""
 
 
 def group_id(pool_id: int, copyset_id: int) -> int:

@@ -2380,6 +2380,7 @@ def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) 
 
 
 @slow
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="only the clock puts a new epoch above a lost one")
 @pytest.mark.parametrize(("lag", "is_restored"), [(180.0, False), (180.0, True), (3 * 86400.0, True)])
 def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_clock_is_behind(
     lag: float, is_restored: bool
@@ -2441,5 +2442,28 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
         await site.until("the device has tried to write", lambda: "written again" in events)
         await site.attach("/v")
         await site.expect({"/v": "wbcd"})
+
+    run(scenario)
+
+
+@slow
+def test_epoch_is_not_reused_if_etcd_loses_an_attachment_after_a_rescue() -> None:
+    """This holds only while epochs follow the clock, so a rescue must not put them ahead of it."""
+
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await site.rescue_after(partial(asyncio.sleep, 0))
+        await site.accept("/v")
+        # An attachment takes a new epoch only if the present one has been used.
+        await site.write("/v", "abcd")
+        await asyncio.sleep(30)
+        old_etcd = site.world.etcd.backup()
+        lost = await site.attach("/v")
+        for mds in site.world.mds:
+            site.world.kill(mds.process, power=True)
+        await site.revert_etcd(old_etcd)
+        site.start(*site.world.mds)
+        await asyncio.sleep(20)
+        assert (await site.attach("/v")).epoch > lost.epoch
 
     run(scenario)

@@ -127,12 +127,3 @@ def test_deduplication_window_stays_bounded() -> None:
         assert table.admit(1, 1, 1, seq, max(1, seq - 32)) is APPLY
     assert len(table.dump()["writers"][1][3]) <= 33
     assert len(table._writers[1].applied) <= 300
-
-
-def test_fence_of_all_volumes_skips_the_epochs_that_a_survivor_may_have_missed() -> None:
-    """After an earlier rescue, a volume's epochs are above the one that the MDS derives from its clock."""
-    table = WriterTable()
-    table.fence(7, 5000)
-    table.fence_all([7], least_epoch=100)
-    missed = 5002
-    assert table.epoch(7) > missed
