@@ -2361,7 +2361,7 @@ def test_lagging_replica_does_not_fence_a_volume_that_is_newer_than_a_rescue_dur
 @slow
 @pytest.mark.parametrize(("path", "ends_mounts"), [("/store", True), ("/other", False)])
 def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) -> None:
-    """The mounts may have uploaded objects to the lost chunks, and must not commit them."""
+    """Accepting a store's loss ends its mounts, which could otherwise commit objects that were in the lost chunks."""
 
     async def scenario(site: Rescuer) -> None:
         await mount_beside_store(site, FILESYSTEM)
@@ -2448,7 +2448,7 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
 
 @slow
 def test_epoch_is_not_reused_if_etcd_loses_an_attachment_after_a_rescue() -> None:
-    """This holds only while epochs follow the clock, so a rescue must not put them ahead of it."""
+    """A rescue must not put epochs ahead of the clock, which is all that tells a new epoch from a lost one."""
 
     async def scenario(site: Rescuer) -> None:
         await site.create("/v", "abcd")

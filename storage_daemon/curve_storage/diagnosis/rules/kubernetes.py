@@ -33,7 +33,7 @@ _STARTUP_SECONDS: Final = 60
 _DATABASE_EVENT_SECONDS: Final = 900
 """Seconds for which the event about a refused database counts. It is repeated every ten minutes while that lasts."""
 _NOT_REGISTERED: Final = ("does not contain driver", "not found in the list of registered CSI drivers")
-"""What the external attacher and the kubelet report if the kubelet has not registered a node plugin."""
+"""Parts of the attach and mount errors that mean that the kubelet has not registered a node plugin."""
 # For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
     **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp", "CredentialsReplaced"), "False"),
