@@ -46,13 +46,13 @@ async def allocate(cluster: Cluster, opened: Any, offset: int = 0) -> Any:
 async def test_attach_is_idempotent_and_exclusive(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     first = await attach(pooled, "/a", "n1")
-    assert (first.epoch, first.holder) == (1, NodeHolder("n1"))
-    assert (await attach(pooled, "/a", "n1")).epoch == 1
+    assert (first.epoch, first.holder) == (2, NodeHolder("n1"))
+    assert (await attach(pooled, "/a", "n1")).epoch == first.epoch
     with pytest.raises(InUse, match="node n1") as caught:
         await attach(pooled, "/a", "n2")
     assert "force" in caught.value.todo
     taken = await attach(pooled, "/a", "n2", force=True)
-    assert (taken.epoch, taken.holder) == (2, NodeHolder("n2"))
+    assert (taken.epoch, taken.holder) == (3, NodeHolder("n2"))
     # A release by a node that does not hold the volume changes nothing.
     released = await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
     assert released.holder == NodeHolder("n2")
@@ -65,19 +65,19 @@ async def test_forced_attach_fences_every_copyset_before_returning(pooled: Clust
     opened = await open_(pooled, "/a")
     await allocate(pooled, opened)
     used = set(pooled.term.context.tables.segments[made.id].copysets())
-    # The first epoch has no earlier writer to fence.
-    assert len(used) == 6 and not pooled.fences()
+    assert len(used) == 6
+    pooled.frames.clear()
 
     stored: list[int] = []
     pooled.before_frame = lambda kind, key: stored.append(pooled.term.context.tables.entries[made.id].epoch)
     taken = await attach(pooled, "/a", "n2", force=True)
-    assert set(pooled.fences()) == {(made.id, 2, key) for key in used}
+    assert set(pooled.fences()) == {(made.id, 3, key) for key in used}
     # The new epoch was persisted before the first FENCE request was sent.
-    assert set(stored) == {2}
-    assert taken.fenced_epoch == 2
+    assert set(stored) == {3}
+    assert taken.fenced_epoch == 3
 
     with pytest.raises(Fenced):
-        await open_(pooled, "/a", epoch=1)
+        await open_(pooled, "/a", epoch=opened.session.epoch)
     with pytest.raises(Fenced):
         await allocate(pooled, opened, GiB)
     with pytest.raises(Fenced):
@@ -98,7 +98,7 @@ async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled:
     assert caught.value.todo
     # The epoch has been incremented. No client may open the volume until fencing completes, even after an MDS failover.
     await pooled.lead()
-    assert pooled.term.context.tables.entries[made.id].epoch == 2
+    assert pooled.term.context.tables.entries[made.id].epoch == 3
     with pytest.raises(Unavailable):
         await open_(pooled, "/a")
     with pytest.raises(Fenced):
@@ -107,9 +107,9 @@ async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled:
         disk.up = True
     await pooled.beats(2)
     pooled.frames.clear()
-    assert (await attach(pooled, "/a", "n2")).epoch == 2
+    assert (await attach(pooled, "/a", "n2")).epoch == 3
     assert len(pooled.fences()) == 6
-    assert (await open_(pooled, "/a")).session.epoch == 2
+    assert (await open_(pooled, "/a")).session.epoch == 3
 
 
 async def test_copyset_is_fenced_before_volume_allocates_first_segment_in_it(pooled: Cluster) -> None:
@@ -117,8 +117,7 @@ async def test_copyset_is_fenced_before_volume_allocates_first_segment_in_it(poo
     await attach(pooled, "/a", "n1")
     await open_(pooled, "/a")
     await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
-    # The epoch is incremented because the volume was opened for writing in epoch 1.
-    assert (await attach(pooled, "/a", "n1")).epoch == 2
+    assert (await attach(pooled, "/a", "n1")).epoch == 3
     opened = await open_(pooled, "/a")
     assert not pooled.fences()
     present: list[int] = []
@@ -140,6 +139,7 @@ async def test_fence_follows_redirect_to_new_copyset_leader(pooled: Cluster) -> 
         other = next(m for m in members if m != leader)
         # Change the leader without reporting the change to the MDS.
         pooled.groups[key] = (epoch, members, other)
+    pooled.frames.clear()
     await attach(pooled, "/a", "n2", force=True)
     assert len(pooled.fences()) == 6
 
@@ -154,8 +154,8 @@ async def test_each_open_for_write_increments_generation(pooled: Cluster) -> Non
         await pooled.term.opener.refresh(made.id, first.session.id)
     reader = await open_(pooled, "/a", write=False)
     assert reader.session.generation == 2
-    assert reader.token.startswith(f"volume:{made.id}|1|r|".encode())
-    assert second.token.startswith(f"volume:{made.id}|1|rw|".encode())
+    assert reader.token.startswith(f"volume:{made.id}|2|r|".encode())
+    assert second.token.startswith(f"volume:{made.id}|2|rw|".encode())
     with pytest.raises(PermissionDenied):
         await allocate(pooled, reader)
     # The generation is persisted, so it survives an MDS failover.
@@ -425,7 +425,6 @@ async def test_second_machine_with_same_node_name_fences_the_first(pooled: Clust
     old = await open_(pooled, "/a", epoch=epoch, host="machine-1")
     segments = [await allocate(pooled, old, n * GiB) for n in range(4)]
     copysets = {(s.pool, number) for s in segments for number in s.copyset_ids()}
-    assert not pooled.fences()
 
     assert (await attach(pooled, "/a", "node-2")).epoch == epoch, "by its name alone it is the same node"
     new = await open_(pooled, "/a", epoch=epoch, host="machine-2")

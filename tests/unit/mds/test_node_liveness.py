@@ -33,9 +33,10 @@ async def test_fencing_unresponsive_node_affects_only_requested_volumes_it_holds
         # A node is never fenced before it has missed two refreshes, even if the caller asks for a shorter wait.
         await pooled.term.node_liveness.fence("n1", 1, [a.entry.id], 3)
     await pooled.beats(1)
+    pooled.frames.clear()
     for _ in range(2):
         await pooled.term.node_liveness.fence("n1", 20, [a.entry.id, c.entry.id], 3)
-        assert {each[:2] for each in pooled.fences()} == {(a.entry.id, 2)}
+        assert {each[:2] for each in pooled.fences()} == {(a.entry.id, a.session.epoch + 1)}
     term = await pooled.lead()
     await pooled.beats(1)
     with pytest.raises(Fenced):
@@ -134,8 +135,9 @@ async def test_failed_node_fence_is_completed_on_retry(pooled: Cluster) -> None:
         await pooled.term.node_liveness.fence("n1", 30, [opened.entry.id], 0.5)
     for disk in pooled.disks:
         disk.up = True
+    pooled.frames.clear()
     await pooled.term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
-    assert {each[:2] for each in pooled.fences()} == {(opened.entry.id, 2)}
+    assert {each[:2] for each in pooled.fences()} == {(opened.entry.id, opened.session.epoch + 1)}
 
 
 async def test_attached_by_is_cleared_on_release(pooled: Cluster) -> None:

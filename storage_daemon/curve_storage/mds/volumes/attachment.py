@@ -12,8 +12,7 @@ because these steps happen in order, under the volume's lock:
 If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first.
 
 A release fences nobody, so that it works while chunkservers are down. The former holder can thus still write, which is
-harmless until the volume is attached again. That attach starts a new epoch if the present one is *used*, that is, if
-anyone may write with it. A `generation` other than 0 records this.
+harmless until the volume is attached again.
 
 A *shared* volume is attached to several nodes, which `EntryRecord.shared` lists. All may read it, but only its *owner*
 may write: the one machine that has last acquired it, whose node is then the holder. A *standby* volume is held by a
@@ -191,9 +190,8 @@ class Attachments:
             entry = msgspec.structs.replace(
                 entry, holder=holder, attached_by=by, read_only_attach=read_only, hosts=(), attach_epoch=0
             )
-            is_epoch_used = previous is not None or entry.generation > 0
-            if is_epoch_used:
-                entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
+            # The present epoch may look unused only because etcd has lost an attachment, so it is never handed out.
+            entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
             await self._sessions.commit_epoch(entry)
             taken_from = describe_holder(previous) if previous else ""
             self._context.on_event(
@@ -259,10 +257,7 @@ class Attachments:
             if holder is None:
                 standby.check_not_held(entry.holder, "release", self._context.tables.path(entry))
             self._context.on_event("volume_released", {"volume": entry.id, **holder_fields(entry.holder)})
-            # Each open for writing raises the generation. A holder with write access that has not opened the volume
-            # still knows the epoch and could use it later, so the epoch counts as used then too.
-            generation = entry.generation if entry.read_only_attach else max(entry.generation, 1)
-            return await self._store(entry, holder=None, attached_by="", read_only_attach=False, generation=generation)
+            return await self._store(entry, holder=None, attached_by="", read_only_attach=False)
 
     async def _release_shared(self, entry: EntryRecord, holder: Holder | None) -> EntryRecord:
         node = get_node_name(holder)
