@@ -25,6 +25,7 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts
+from curve_storage.wire import epochs
 
 MAX_PLAUSIBLE_TIME = 3 << 30
 """The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
@@ -121,8 +122,12 @@ class MdsContext:
         return max(previous + 1, now if now < MAX_PLAUSIBLE_TIME else 0)
 
     def next_epoch(self, previous: int) -> int:
-        """Return the next fencing epoch or writer generation of a volume. Like a version, it never repeats."""
-        return self.next_version(previous)
+        """Return the epoch that follows `previous`, the latest one of a volume. See `wire.epochs`."""
+        return epochs.next_epoch(previous, self.wall_seconds())
+
+    def next_epoch_after_loss(self, highest_known: int) -> int:
+        """Return an epoch that also exceeds those of a volume that only lost disks and lost metadata have recorded."""
+        return epochs.next_epoch_after_loss(highest_known, self.wall_seconds())
 
     # ---- Pools and disks
 

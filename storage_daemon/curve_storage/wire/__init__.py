@@ -5,6 +5,7 @@ gRPC instead (see `curve_storage.rpc`). A frame consists of a fixed header, a sm
 parameters, and a payload.
 
 - `frame`, `messages`, `handshake`, `inventory` and `status`: the formats of frames, requests and errors.
+- `epochs`: the numbers in requests by which copysets reject the former writers of a volume.
 - `replica_reads`: the messages for reading from the nearest replica instead of the leader.
 - `connection` and `buffers`: framing and buffer management, which both ends share.
 - `channel`: the client side. It reconnects, but leaves retries to its caller.

@@ -153,10 +153,18 @@ class Rescuer(Administrator):
         await self.until("all copysets are rescued", is_rescued)
 
     async def rescue_after(
-        self, missed: Callable[[], Awaitable[object]], outage: Callable[[], Awaitable[object]] | None = None
+        self,
+        missed: Callable[[], Awaitable[object]],
+        outage: Callable[[], Awaitable[object]] | None = None,
+        *,
+        by_id: bool = False,
     ) -> None:
-        """Do something while the survivor is down, erase the other disks, run `outage`, and rescue the pool."""
+        """Do something while the survivor is down, erase the other disks, run `outage`, and rescue the pool.
+
+        Disks that are newer than a restored backup can be declared lost only `by_id`.
+        """
         others = self.disks[1:]
+        names = [str(each.host.member_id) if by_id else each.process.name for each in others]
         await asyncio.sleep(1)
         self.stop(self.survivor)
         await missed()
@@ -166,7 +174,7 @@ class Rescuer(Administrator):
         if outage is not None:
             await outage()
         await asyncio.sleep(3)
-        await self.rescue(*others)
+        await self.call(self.mds.topology.Rescue, pb.RescueRequest(disks=names))
         await self.until_rescued()
 
     async def accept(self, name: str) -> None:
@@ -2380,10 +2388,10 @@ def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) 
 
 
 @slow
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="only the clock puts a new epoch above a lost one")
+@pytest.mark.parametrize("was_rescued_before", [False, True])
 @pytest.mark.parametrize(("lag", "is_restored"), [(180.0, False), (180.0, True), (3 * 86400.0, True)])
 def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_clock_is_behind(
-    lag: float, is_restored: bool
+    lag: float, is_restored: bool, was_rescued_before: bool
 ) -> None:
     """The device's node cannot reach the MDS, so only its epoch can stop it."""
     events: list[str] = []
@@ -2406,6 +2414,10 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
         await site.create("/v", "abcd")
         await asyncio.sleep(10)
         backup = site.back_up_metadata()
+        if was_rescued_before:
+            await site.rescue_after(partial(asyncio.sleep, 0))
+            await site.accept("/v")
+            await asyncio.sleep(20)
         old_etcd = site.world.etcd.backup()
         site.nodes.append(node := Node(site.world, "node"))
 
@@ -2429,7 +2441,7 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
             if is_restored:
                 await lose_metadata(site, backup)
 
-        await site.rescue_after(attach_and_cut_off, forget_the_attachment)
+        await site.rescue_after(attach_and_cut_off, forget_the_attachment, by_id=True)
         if is_restored:
             await site.until("the restore ends", lambda: not site.tables.restore)
             await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
@@ -2447,15 +2459,16 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
 
 
 @slow
-def test_epoch_is_not_reused_if_etcd_loses_an_attachment_after_a_rescue() -> None:
-    """A rescue must not put epochs ahead of the clock, which is all that tells a new epoch from a lost one."""
+@pytest.mark.parametrize("is_written", [False, True])
+def test_epoch_is_not_reused_if_etcd_loses_an_attachment_after_a_rescue(is_written: bool) -> None:
+    """Epochs must still follow the clock, which is all that tells a new one from a lost one."""
 
     async def scenario(site: Rescuer) -> None:
         await site.create("/v", "abcd")
         await site.rescue_after(partial(asyncio.sleep, 0))
         await site.accept("/v")
-        # An attachment takes a new epoch only if the present one has been used.
-        await site.write("/v", "abcd")
+        if is_written:
+            await site.write("/v", "abcd")
         await asyncio.sleep(30)
         old_etcd = site.world.etcd.backup()
         lost = await site.attach("/v")

@@ -218,13 +218,13 @@ class RescueProcedure:
         for entry, keys in await find_volumes(context.tables, new):
             for key in keys:
                 # During a restore, the volume gets its new epoch only later. It will be at least this one.
-                epoch = entry.epoch if rescues[key].is_fenced else context.next_epoch(entry.epoch)
+                epoch = entry.epoch if rescues[key].is_fenced else context.next_epoch_after_loss(entry.epoch)
                 epochs[key].append((entry.id, epoch))
         for key in sorted(new):
             rescue = rescues[key]
             # The backup, and even the survivor, may lack volumes that have chunks in the copyset.
             if not rescue.is_fenced:
-                epochs[key].append((ALL_VOLUMES, context.next_epoch(0)))
+                epochs[key].append((ALL_VOLUMES, context.next_epoch_after_loss(0)))
             order = Order(
                 OrderKind.RESCUE,
                 key,

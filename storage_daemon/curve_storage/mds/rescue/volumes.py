@@ -121,7 +121,8 @@ class VolumeRescue:
         async with context.locks.hold(volume):
             if (entry := context.tables.entries.get(volume)) is None:
                 return
-            entry = _with_clients_fenced(entry, context.next_epoch(entry.epoch))
+            # etcd may have lost the same changes as the survivor, without the MDS noticing.
+            entry = _with_clients_fenced(entry, context.next_epoch_after_loss(entry.epoch))
             # In both fields, 0 would mean "never".
             entry = replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
             await self._sessions.commit_epoch(replace(entry, rescued_epoch=entry.epoch))

@@ -200,8 +200,10 @@ class VolumeRestorer:
         # The backup and the survivors may both lack a segment, so the volume may have used any copyset of its pool.
         if is_rescued := entry.pool in self._rescued_pools or not used.isdisjoint(context.tables.rescuing):
             entry = self._as_rescued(entry)
-        if is_rescued or entry.pool in self._pools_with_gaps or is_ambiguous or traces.epoch > entry.epoch:
-            entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
+        may_lack_epochs = is_rescued or entry.pool in self._pools_with_gaps
+        if may_lack_epochs or is_ambiguous or traces.epoch > entry.epoch:
+            next_epoch = context.next_epoch_after_loss if may_lack_epochs else context.next_epoch
+            entry = volumes.with_new_epoch(entry, next_epoch(max(entry.epoch, traces.epoch)))
             # A new epoch must reach every copyset that has a segment of the volume or of its snapshots (*layers*).
             copysets.update(context.tables.copysets_with_layers(entry.id))
             context.on_event("volume_fenced", {"volume": entry.id, "epoch": entry.epoch})

@@ -25,8 +25,8 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 
-_UINT32_LIMIT = 1 << 32
-"""The exclusive upper bound of epochs and generations, which have 32 bits."""
+_EPOCH_LIMIT = 1 << 64
+_GENERATION_LIMIT = 1 << 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ class Sessions:
             if self._list_writers(entry):
                 entry = self._with_lost_writer(entry)
             # Generations, like epochs, follow the clock, so that none is issued twice even if etcd loses changes.
-            entry = msgspec.structs.replace(entry, generation=self._context.next_epoch(entry.generation))
+            entry = msgspec.structs.replace(entry, generation=self._context.next_version(entry.generation))
         token = f"{self._context.rng.getrandbits(64):016x}"
         session = SessionRecord(
             id=f"{'w' if write else 'r'}.{entry.epoch}.{entry.generation}.{token}",
@@ -222,7 +222,7 @@ class Sessions:
             # A volume has generation 0 until a writer opens it in its epoch, and until then passes to the next node
             # without fencing. Renewing a made-up session with generation 0 would create a writer that is never fenced.
             lowest_generation = 1 if kind == "w" else 0
-            if not (0 <= int(epoch) < _UINT32_LIMIT and lowest_generation <= int(generation) < _UINT32_LIMIT):
+            if not (0 <= int(epoch) < _EPOCH_LIMIT and lowest_generation <= int(generation) < _GENERATION_LIMIT):
                 raise ValueError
             return SessionRecord(
                 id=session_id, volume=entry.id, write=kind == "w", epoch=int(epoch), generation=int(generation),

@@ -13,6 +13,7 @@ from enum import Enum
 from itertools import islice
 from typing import Any, Final
 
+from curve_storage.wire.epochs import next_epoch_after_loss
 from curve_storage.wire.messages import ALL_VOLUMES, ChunkMeta
 
 DELETED: Final = (1 << 64) - 1
@@ -87,14 +88,15 @@ class WriterTable:
     def fence_all(self, allocated: Iterable[int], least_epoch: int) -> None:
         """Fence the present clients of every volume, including volumes of which this copyset knows nothing.
 
-        A known volume gets a new epoch, which is at least `least_epoch`. It is known if it has a fence, or if it is
-        among those that have chunks here (`allocated`). For all others, `least_epoch` is stored under `ALL_VOLUMES`,
-        and applies to their reads. Their writes are refused anyway, because they have no chunks.
+        A known volume gets an epoch above those that this replica may have missed, and at least `least_epoch`. It is
+        known if it has a fence, or if it is among those that have chunks here (`allocated`). For all others, such an
+        epoch is stored under `ALL_VOLUMES`, and applies to their reads. Their writes are refused anyway, because they
+        have no chunks.
         """
         for volume in sorted({ALL_VOLUMES, *allocated, *self._fences}):
             known = self._fences.get(volume, 0)
             if known != DELETED:
-                self._fences[volume] = max(least_epoch, known + 1)
+                self._fences[volume] = max(least_epoch, next_epoch_after_loss(known))
 
     def note_allocation(self, volume: int) -> None:
         """Exempt a volume that gets chunks here from the epoch that `fence_all` has set for unknown volumes."""
