@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -471,19 +470,15 @@ async def test_writer_without_machine_id_gets_its_own_epoch_but_replaces_no_mach
     assert (await open_(pooled, "/a", epoch=epoch, write=False)).session.epoch == seen[6]
 
 
-async def test_write_token_is_not_valid_after_attach_to_another_node(pooled: Cluster) -> None:
-    """An unused epoch is reused for the next node, so a write token must never be issued without an open."""
+async def test_write_token_is_not_issued_without_an_open(pooled: Cluster) -> None:
+    """A lost node gets no new epoch if it has not opened the volume, so it must not be able to write."""
     made = await pooled.term.namespace.create_volume("/a", GiB)
-    await attach(pooled, "/a", "n1")
-    tokens = []
-    with suppress(InvalidArgument):
-        tokens.append((await pooled.term.opener.refresh(made.id, f"w.1.0.{0:016x}", "n1")).token)
-    await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
-    epoch = (await attach(pooled, "/a", "n2")).epoch
-    assert not [token for token in tokens if f"|{epoch}|rw|".encode() in token]
+    epoch = (await attach(pooled, "/a", "n1")).epoch
+    with pytest.raises(InvalidArgument):
+        await pooled.term.opener.refresh(made.id, f"w.{epoch}.0.{0:016x}", "n1")
 
 
-@pytest.mark.parametrize("numbers", [f"1.{-(10**30)}", "1.-1", "-1.0", f"0.{1 << 32}"])
+@pytest.mark.parametrize("numbers", [f"1.{-(10**30)}", "1.-1", "-1.0", f"0.{1 << 32}", f"{1 << 64}.0"])
 async def test_invalid_session_id_is_rejected_without_losing_leadership(pooled: Cluster, numbers: str) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
