@@ -134,6 +134,9 @@ def _run(
         # The cause is at the end, after kubectl's retries or a traceback. Leave out the frame of a box that is drawn
         # around it, and the line "command terminated with exit code 1", which `kubectl exec` adds.
         lines = [line for line in errors.splitlines() if re.search(r"\w", line) and "exit code" not in line]
+        # `curve` prints its remedy below the cause, after an arrow.
+        if len(lines) > 1 and lines[-1].lstrip().startswith("→"):
+            lines[-2:] = [f"{lines[-2]} {lines[-1].strip()}"]
         raise kind(lines[-1].strip("│ ") if lines else f"exit status {process.returncode}", where=where)
     return output.decode(errors="replace")
 

@@ -1,7 +1,9 @@
 """Test how `kubectl curve rescue` deals with etcd before it declares disks lost."""
 
 import io
+import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,12 +11,12 @@ import typer
 
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject
-from curve_kubectl import rescue
+from curve_kubectl import processes, rescue
 from curve_kubectl.client import Kubectl
 from curve_kubectl.processes import Container
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
-from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Unavailable
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, Unavailable
 
 
 def status_with(survivors: str | None, members: str = "abc") -> dict[str, Any]:
@@ -109,3 +111,13 @@ def test_etcd_is_not_changed_without_consent(monkeypatch: pytest.MonkeyPatch) ->
     with pytest.raises(typer.Abort):
         rescue.wait_for_mds(kubectl, ["nb", "nc"], is_confirmed=False, timeout=60)
     assert not kubectl.orders
+
+
+def test_failed_command_in_a_pod_is_reported_with_its_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = "error: there is no leader\n  → Wait for the election\ncommand terminated with exit code 1"
+    kubectl = tmp_path / "kubectl"
+    kubectl.write_text(f"#!/bin/sh\necho '{errors}' >&2\nexit 1\n")
+    kubectl.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    with pytest.raises(CurveError, match="there is no leader → Wait for the election"):
+        processes.execute([], Container("curve-system", "pod", "main"), ["curve", "status"], "", timeout=10)
