@@ -2,7 +2,7 @@
 
 Each request finds the copyset's leader and is retried until its deadline. Requests to different copysets run
 concurrently. A `CopysetKey` is (pool ID, copyset ID), and `meta` is a request's encoded arguments. A volume's *epoch*
-rises each time it is attached to another node.
+rises each time it is attached.
 """
 
 import asyncio

@@ -143,7 +143,7 @@ class ChunkMeta(NamedTuple):
 
     Attributes:
         group: The copyset's Raft group ID (see `group_id`).
-        epoch: Rises when the volume is attached to another node. With `volume` and `generation`, identifies the writer.
+        epoch: Rises each time the volume is attached. With `volume` and `generation`, identifies the writer.
         generation: Rises, within an epoch, each time a data process opens the volume for writing.
         offset: The start of the range in the chunk, in bytes; a multiple of 4096.
         length: The length of the range in bytes; a multiple of 4096.

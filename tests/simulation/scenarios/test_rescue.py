@@ -2387,6 +2387,11 @@ def test_accepted_loss_of_a_store_ends_its_mounts(path: str, ends_mounts: bool) 
     run(scenario, intact_metaservers=3)
 
 
+def shift_clocks(site: Rescuer, seconds: float) -> None:
+    for process in site.world.daemons():
+        process.wall_offset += seconds
+
+
 @slow
 @pytest.mark.parametrize("was_rescued_before", [False, True])
 @pytest.mark.parametrize(("lag", "is_restored"), [(180.0, False), (180.0, True), (3 * 86400.0, True)])
@@ -2421,10 +2426,6 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
         old_etcd = site.world.etcd.backup()
         site.nodes.append(node := Node(site.world, "node"))
 
-        def shift_clocks(seconds: float) -> None:
-            for process in site.world.daemons():
-                process.wall_offset += seconds
-
         async def attach_and_cut_off() -> None:
             await asyncio.sleep(30)
             site.start(node)
@@ -2434,7 +2435,7 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
         async def forget_the_attachment() -> None:
             for mds in site.world.mds:
                 site.world.kill(mds.process, power=True)
-            shift_clocks(-lag)
+            shift_clocks(site, -lag)
             await site.revert_etcd(old_etcd)
             site.start(*site.world.mds)
             await asyncio.sleep(20)
@@ -2448,7 +2449,7 @@ def test_device_that_etcd_and_the_survivor_have_missed_is_fenced_although_the_cl
         await site.accept("/v")
         await site.write("/v", "w...")
         # Until the clocks are corrected, the device's token may be refused because it is from the future.
-        shift_clocks(lag)
+        shift_clocks(site, lag)
         await asyncio.sleep(10)
         events.append("accepted")
         await site.until("the device has tried to write", lambda: "written again" in events)
@@ -2478,5 +2479,63 @@ def test_epoch_is_not_reused_if_etcd_loses_an_attachment_after_a_rescue(is_writt
         site.start(*site.world.mds)
         await asyncio.sleep(20)
         assert (await site.attach("/v")).epoch > lost.epoch
+
+    run(scenario)
+
+
+@slow
+@pytest.mark.parametrize("lag", [0.0, 600.0])
+def test_second_rescue_refuses_a_reader_whose_only_segment_etcd_and_the_survivor_have_missed(lag: float) -> None:
+    """The metadata is reconciled in place, as after a restart of etcd from one member."""
+    events: list[str] = []
+
+    class Node(ClientMachine):
+        async def work(self, cluster: Cluster) -> None:
+            holder = holder_messages.encode(NodeHolder("node"))
+            request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path="/v"), holder=holder)
+            epoch = (await cluster.mds.namespace.AttachVolume(request)).epoch
+            device = await BlockVolume.open(cluster, path="/v", epoch=epoch, timeout=None)
+            await device.write(0, b"x" * BLOCK_SIZE)
+            events.append("written")
+            while "rescued" not in events:
+                await asyncio.sleep(0.1)
+            with suppress(Fenced, TimeoutError):
+                await asyncio.wait_for(device.read(0, BLOCK_SIZE), 60)
+                events.append("served")
+            events.append("tried")
+
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "....")
+        await asyncio.sleep(2)
+        await site.rescue_after(partial(asyncio.sleep, 0), partial(lose_metadata, site, site.back_up_metadata()))
+        await site.until("the restore ends", lambda: not site.tables.restore)
+        await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await site.accept("/v")
+        await asyncio.sleep(20)
+        old_etcd = site.world.etcd.backup()
+        site.nodes.append(node := Node(site.world, "node"))
+
+        async def attach_and_cut_off() -> None:
+            await asyncio.sleep(5)
+            site.start(node)
+            await site.until("it is written", lambda: events)
+            site.cut([node], site.world.mds)
+
+        async def forget_the_segment() -> None:
+            for mds in site.world.mds:
+                site.world.kill(mds.process, power=True)
+            shift_clocks(site, -lag)
+            await site.revert_etcd(old_etcd)
+            site.start(*site.world.mds)
+            await retry_until_ready(lambda: metadata_backup.load(site.mds, {}, force=True))
+
+        await site.rescue_after(attach_and_cut_off, forget_the_segment, by_id=True)
+        await site.until("the restore ends", lambda: not site.tables.restore and not site.tables.rescuing)
+        shift_clocks(site, lag)
+        await asyncio.sleep(20)
+        events.append("rescued")
+        await site.until("the device has tried to read", lambda: "tried" in events)
+        assert "served" not in events
+        assert "/v" in site.reasons()["data_rescued"]
 
     run(scenario)

@@ -14,7 +14,7 @@ A *view* is what a read asks for: one of the volume's snapshots, or its PRESENT 
 snapshots or is a clone, a view of a chunk is assembled from several files, its *layers*. The *unrestored* blocks of a
 volume that is being restored are still only in the backup, so a read of them is refused.
 
-A volume's *epoch* rises when the volume is attached to another node. A reader with an older epoch is *fenced*: refused.
+A volume's *epoch* rises each time the volume is attached. A reader with an older epoch is *fenced*: refused.
 """
 
 from time import perf_counter

@@ -5,7 +5,7 @@ information. A renewal also revives a session that has expired. If it fails with
 the same epoch, which gives the writer a higher generation. A writer that another one has replaced gets Fenced instead,
 a kind of FailedPrecondition, so it does not reopen the session and take the volume back.
 
-The *epoch* rises each time the volume is attached to another node, and the *generation* each time it is opened for
+The *epoch* rises each time the volume is attached, and the *generation* each time it is opened for
 writing within an epoch. A chunkserver rejects a writer once it knows a higher pair, which *fences* that writer. The
 *token* proves to chunkservers that the MDS has granted access.
 """

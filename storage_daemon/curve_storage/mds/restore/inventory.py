@@ -46,7 +46,7 @@ class VolumeTraces:
         homes: The copysets that have any version of its facts.
         key_records: The different versions of its encrypted data key that the copysets have for it.
         deleted: Its permanent removal had begun.
-        epoch: The highest epoch, which rises with each move to another node, that has written to it or fenced it.
+        epoch: The highest epoch, which rises with each attachment, that has written to it or fenced it.
         sn: The highest snapshot number that the MDS has announced.
         cut_version: The highest version of its list of snapshots that a copyset has.
         generation: The highest generation of any of its chunks.

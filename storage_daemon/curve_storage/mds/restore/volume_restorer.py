@@ -200,6 +200,7 @@ class VolumeRestorer:
         # The backup and the survivors may both lack a segment, so the volume may have used any copyset of its pool.
         if is_rescued := entry.pool in self._rescued_pools or not used.isdisjoint(context.tables.rescuing):
             entry = self._as_rescued(entry)
+        # In these two cases, lost disks may have had higher epochs than any that the restore has seen.
         may_lack_epochs = is_rescued or entry.pool in self._pools_with_gaps
         if may_lack_epochs or is_ambiguous or traces.epoch > entry.epoch:
             next_epoch = context.next_epoch_after_loss if may_lack_epochs else context.next_epoch

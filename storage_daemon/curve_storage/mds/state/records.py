@@ -165,7 +165,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         holder: The only node or component that may write. For a shared volume, this is its current owner, if any.
         attached_by: The program that has attached the volume and will release it, if it has named itself.
         shared: The attachments of a shared volume, by node name. It is empty for all other volumes.
-        epoch: Increases when the volume passes to another node or machine. Copysets reject clients with older ones.
+        epoch: Increases with each attachment or change of machine. Copysets reject clients with older ones.
         fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
         generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
         hosts: The machines that have written to the volume during this attachment, with the current one last.
@@ -206,7 +206,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         needs_repair: Its copysets may lack its allocations, snapshots or key. It cannot be opened until they have them.
         rescued_sn: Its `sn` at the last rescue, at least 1. Older snapshots may have lost writes since they were read.
         rescued_ms: When that was, or 0 once an administrator has accepted that it may have lost writes.
-        rescued_epoch: An epoch that was issued at the last rescue, which tells one rescue from the next.
+        rescued_epoch: A number that tells the last rescue from earlier ones; usually the epoch that it began.
         accepted_sn: Its `sn` when a rescue was last accepted. Older snapshots may lack the administrator's repairs.
     """
 

@@ -190,7 +190,7 @@ class Attachments:
             entry = msgspec.structs.replace(
                 entry, holder=holder, attached_by=by, read_only_attach=read_only, hosts=(), attach_epoch=0
             )
-            # The present epoch may look unused only because etcd has lost an attachment, so it is never handed out.
+            # Even an epoch that looks unused is not handed out, because etcd may have lost an attachment.
             entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
             await self._sessions.commit_epoch(entry)
             taken_from = describe_holder(previous) if previous else ""

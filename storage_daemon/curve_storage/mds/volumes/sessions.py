@@ -219,8 +219,8 @@ class Sessions:
             kind, epoch, generation, token = session_id.split(".")
             if kind not in ("w", "r") or len(token) != 16:
                 raise ValueError
-            # A volume has generation 0 until a writer opens it in its epoch, and until then passes to the next node
-            # without fencing. Renewing a made-up session with generation 0 would create a writer that is never fenced.
+            # A volume has generation 0 until a writer opens it in its epoch, and until then the loss of its node
+            # begins no new one. Renewing a made-up session with generation 0 would create a writer that is not fenced.
             lowest_generation = 1 if kind == "w" else 0
             if not (0 <= int(epoch) < _EPOCH_LIMIT and lowest_generation <= int(generation) < _GENERATION_LIMIT):
                 raise ValueError

@@ -4,8 +4,8 @@ The table is part of a copyset's replicated state. Every decision depends only o
 decide alike. `client.sequence` describes the client's side.
 
 A writer is identified by an (epoch, generation) pair, and a greater pair fences all lesser ones. The epoch rises when
-the volume is attached to another node, and the generation each time that it is opened for writing within an epoch. A
-writer numbers its requests to each copyset, and a retry keeps its number.
+the volume is attached, and the generation each time that it is opened for writing within an epoch. A writer numbers its
+requests to each copyset, and a retry keeps its number.
 """
 
 from collections.abc import Iterable
@@ -89,24 +89,26 @@ class WriterTable:
         """Fence the present clients of every volume, including volumes of which this copyset knows nothing.
 
         A known volume gets an epoch above those that this replica may have missed, and at least `least_epoch`. It is
-        known if it has a fence, or if it is among those that have chunks here (`allocated`). For all others, such an
-        epoch is stored under `ALL_VOLUMES`, and applies to their reads. Their writes are refused anyway, because they
+        known if it has a fence, or if it is among those that have chunks here (`allocated`). An entry for
+        `ALL_VOLUMES` makes the copyset refuse the reads of all others. Their writes are refused anyway, because they
         have no chunks.
         """
         for volume in sorted({ALL_VOLUMES, *allocated, *self._fences}):
             known = self._fences.get(volume, 0)
             if known != DELETED:
-                self._fences[volume] = max(least_epoch, next_epoch_after_loss(known))
+                self._fences[volume] = max(least_epoch, next_epoch_after_loss(known, now=0))
 
     def note_allocation(self, volume: int) -> None:
-        """Exempt a volume that gets chunks here from the epoch that `fence_all` has set for unknown volumes."""
+        """Exempt a volume that gets chunks here from the refusal of unknown volumes that `fence_all` has begun."""
         if ALL_VOLUMES in self._fences:
             self._fences.setdefault(volume, 0)
 
     def read_epoch(self, volume: int) -> int:
-        """Return the lowest epoch with which the volume may be read."""
+        """Return the lowest epoch with which the volume may be read, or `DELETED` if none may."""
         epoch = self._fences.get(volume)
-        return epoch if epoch is not None else self._fences.get(ALL_VOLUMES, 0)
+        if epoch is not None:
+            return epoch
+        return DELETED if ALL_VOLUMES in self._fences else 0
 
     def expired_tombstones(self) -> list[int]:
         """Return some of the oldest deleted volumes, which need no longer be remembered to reject late requests.
