@@ -180,7 +180,7 @@ EDITS = (
     *_safe("a disk with this cluster's own label is never cleared", storage__wipeDevices=True),
     Edit("storage.pools[].scatterWidth", [{"name": "default", "scatterWidth": 5}], why=ONCE),
     *_safe(PROBLEM, etcd__tlsSecretName="s"),
-    *_safe("read only before the first daemon is created", earlierData__adopt="c-1", earlierData__erase=["c-1"]),
+    *_safe("read only before the first daemon is created", earlierData__adopt="c-1", earlierData__erase=["c-2"]),
     *_safe("read when the cluster is deleted", cleanupConfirm="Confirm"),
     *_safe("the service keeps no data in its pods, and its tasks resume",
            snapShotClone={"count": 2, "port": 1}),

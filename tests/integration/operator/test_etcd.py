@@ -7,6 +7,7 @@ without a restart.
 import asyncio
 import json
 import re
+import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -39,21 +40,21 @@ from tests.support.kube_objects import list_manifests, secret_value
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
-NAMESPACE = "members"
 NODES = ["e0", "e1", "e2"]
 
 
 class EtcdHarness:
     """A cluster whose pods run as local processes and whose reconciles are driven by the test."""
 
-    def __init__(self, kube: KubeClient, pods: FakeKubelet) -> None:
+    def __init__(self, kube: KubeClient, namespace: str, pods: FakeKubelet) -> None:
         self.kube = kube
+        self.namespace = namespace
         self.pods = pods
         self.operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         self.status: Any = {}
 
     async def edit(self, **spec: Any) -> None:
-        await self.kube.patch(CurveCluster, "demo", NAMESPACE, {"spec": spec})
+        await self.kube.patch(CurveCluster, "demo", self.namespace, {"spec": spec})
 
     async def node(self, name: str, *, ready: bool) -> None:
         status = {"status": {"conditions": [{"type": "Ready", "status": str(ready)}]}}
@@ -67,8 +68,8 @@ class EtcdHarness:
             async with asyncio.timeout(120):
                 while True:
                     await self.pods.sync()
-                    await self.operator.reconcile(NAMESPACE, "demo")
-                    self.status = (await self.kube.get_manifest(CurveCluster, "demo", NAMESPACE) or {})["status"]
+                    await self.operator.reconcile(self.namespace, "demo")
+                    self.status = (await self.kube.get_manifest(CurveCluster, "demo", self.namespace) or {})["status"]
                     if done():
                         return
                     if between:
@@ -92,7 +93,7 @@ class EtcdHarness:
         """Return an etcd client that presents the role's certificate and trusts etcd's CA."""
         directory = self.pods.directory / f"as-{role}"
         directory.mkdir(exist_ok=True)
-        secrets = {each["metadata"]["name"]: each for each in await list_manifests(self.kube, Secret, NAMESPACE)}
+        secrets = {each["metadata"]["name"]: each for each in await list_manifests(self.kube, Secret, self.namespace)}
         held = secrets.get(f"demo-{role}-tls")
         pair = tls.KeyPair(secret_value(held, "tls.crt"), secret_value(held, "tls.key"))
         # No Secret holds this key (the daemon is absent, or nodes keep their own keys), so issue a certificate.
@@ -118,6 +119,8 @@ class EtcdHarness:
 
 @pytest.fixture
 async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EtcdHarness]:
+    # The tests share the control plane, where the member list of an earlier test remains.
+    namespace = f"members-{uuid.uuid4().hex[:6]}"
     spec = {
         "nodes": NODES,
         "etcd": {"count": 1, "replaceAfter": 10, "config": {"heartbeat-interval": "100", "election-timeout": "1000"}},
@@ -125,18 +128,18 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
         "metaserver": {"nodes": ["e1"], "pool": {"replicas": 1, "copysets": 1}, "config": {"reserve": "0"}},
     }
     kubernetes.apply(
-        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}},
         *({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}} for name in NODES),
         {
             "apiVersion": names.API,
             "kind": names.KIND,
-            "metadata": {"name": "demo", "namespace": NAMESPACE},
+            "metadata": {"name": "demo", "namespace": namespace},
             "spec": spec,
         },
     )
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     async with connect() as kube:
-        pods = FakeKubelet(kube, NAMESPACE, tmp_path)
+        pods = FakeKubelet(kube, namespace, tmp_path)
         # This mapping replaces cluster DNS.
         members: dict[str, str] = {}
 
@@ -147,7 +150,7 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
         monkeypatch.setattr(ClusterSettings, "etcd_host", host)
         monkeypatch.setattr(etcd, "member_name_from_host", members.__getitem__)
         monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: pods.address(f"demo-mds-{index}"))
-        made = EtcdHarness(kube, pods)
+        made = EtcdHarness(kube, namespace, pods)
         try:
             for name in NODES:
                 await kube.patch(Node, name, "", {"spec": {"taints": None}})
@@ -157,7 +160,7 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
             pods.close()
             await made.operator.close()
             kubernetes.kubectl("delete", "node", *NODES)
-            kubernetes.kubectl("delete", "statefulsets", "--all", "-n", NAMESPACE)
+            kubernetes.kubectl("delete", "statefulsets", "--all", "-n", namespace)
 
 
 async def test_etcd_restarts_from_its_survivor_and_the_mds_restores_the_metadata(site: EtcdHarness) -> None:
@@ -173,7 +176,7 @@ async def test_etcd_restarts_from_its_survivor_and_the_mds_restores_the_metadata
     await site.until(lambda: site.status.get("etcdOutage", {}).get("survivors") == [survivor])
     await site.until(lambda: "kubectl curve rescue" in site.status["message"])
     order = {names.ANNOTATION_RECREATE_ETCD: f"{site.status['etcdOutage']['token']}.{survivor}"}
-    await site.kube.patch(CurveCluster, "demo", NAMESPACE, {"metadata": {"annotations": order}})
+    await site.kube.patch(CurveCluster, "demo", site.namespace, {"metadata": {"annotations": order}})
     await site.until(lambda: set(site.members()) == {survivor})
     site.pods.dead.clear()
     await site.whole(3, without=lost[0])
@@ -219,7 +222,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     await site.whole(3, without=lost)
     assert "e2" not in site.members().values() and await site.read() == b"kept"
     for name in ("demo-mds", *site.members()):
-        found = await site.kube.get_manifest(StatefulSet, name, NAMESPACE)
+        found = await site.kube.get_manifest(StatefulSet, name, site.namespace)
         assert found and found["metadata"]["generation"] == 1, f"{name} was restarted"
 
     monkeypatch.setattr(defragmentation, "MIN_DEFRAGMENT_BYTES", 1 << 20)
@@ -241,7 +244,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     await site.until(lambda: names.ANNOTATION_RECREATE_ETCD in str(site.status["reasons"]))
     word = re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", str(site.status["reasons"]))[0]
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_RECREATE_ETCD: word}}}
-    await site.kube.patch(CurveCluster, "demo", NAMESPACE, confirmed)
+    await site.kube.patch(CurveCluster, "demo", site.namespace, confirmed)
     await site.until(lambda: site.status["daemons"]["etcd"]["ready"] == 3 and not old & set(site.members()))
     assert await site.read() is None
     assert old <= {each["name"] for each in site.status["etcdFormerMembers"] if each["state"] == "Kept"}

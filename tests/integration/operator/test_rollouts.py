@@ -106,6 +106,7 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
 
     test_validation.py covers edits that the API server rejects. test_etcd.py covers `etcd.count`, which needs running
     members, and test_volume_claims.py covers `volumeClaimSets`, whose pods the fake kubelet cannot run.
+    test_compromised_node.py covers `credentials`, whose replacement ends only when real daemons have confirmed it.
     """
     monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
     async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
@@ -130,7 +131,7 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
         try:
             await cluster.apply({**BASE, "metaserver": {}})
             await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)
-            elsewhere = ("etcd.count", "storage.volumeClaimSets", "metaserver.volumeClaimSets")
+            elsewhere = ("etcd.count", "storage.volumeClaimSets", "metaserver.volumeClaimSets", "credentials.")
             # The edits share one cluster, so each must be undone.
             reversible = (edit for edit in EDITS if not (edit.refused or edit.revert_refused))
             accepted = [edit for edit in reversible if not edit.field.startswith(elsewhere)]
