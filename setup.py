@@ -49,7 +49,7 @@ HOT = {
     "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled lease_ahead leases"
     " preallocation slices zeroing",
     "fs.mount": "cached_names directory_statistics fuse_ops invalidation_poller kernel_cache lock_ops metadata_replies"
-    " pending_replies privileges readdir recent_listings replies xattr_ops",
+    " pending_removals pending_replies privileges readdir recent_listings replies xattr_ops",
     "fuse": "abi buffers dispatch old_kernels replies request session statistics",
     "model": "cluster_clock",
     "objectstore": "direct_access direct_reader",

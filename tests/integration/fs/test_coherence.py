@@ -10,12 +10,15 @@ import struct
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
+from tests.integration.fs.random_io import opened
 
 
 def test_reader_that_follows_a_log_gets_only_appended_bytes(here: Path) -> None:
@@ -273,3 +276,52 @@ def test_rwf_append_under_a_lock_keeps_the_appends_of_another_mount(here: Path, 
         for descriptor in descriptors:
             os.close(descriptor)
     assert (here / "log").read_bytes() == b"".join(lines)
+
+
+@contextmanager
+def slow_removals(files: FsPlayground, mounted: MountedFilesystem, name: str) -> Iterator[None]:
+    """Freeze the other mount while it caches a name, so that the reply to the removal of that name takes a second."""
+    process = files.data_process(mounted.other)
+    (mounted.other / name).stat()
+    os.kill(process, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(process, signal.SIGCONT)
+
+
+def test_permissions_are_current_while_a_file_loses_one_of_its_names(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    kept, removed = mounted.one / "kept", mounted.one / "removed"
+    kept.touch(0o755)
+    removed.hardlink_to(kept)
+    with opened(kept, os.O_PATH) as descriptor:
+        (mounted.other / kept.name).chmod(0o644)
+        with slow_removals(files, mounted, removed.name), ThreadPoolExecutor(1) as pool:
+            removing = pool.submit(removed.unlink)
+            time.sleep(0.2)
+            assert not os.access(f"/proc/self/fd/{descriptor}", os.X_OK)
+            removing.result()
+
+
+@pytest.mark.parametrize("look", ["stat", "list"])
+@pytest.mark.parametrize("removal", ["unlink", "rename"])
+def test_file_that_is_looked_at_while_it_loses_one_of_its_names_can_be_linked(
+    files: FsPlayground, mounted: MountedFilesystem, removal: str, look: str
+) -> None:
+    """The kernel decrements its link count after a removal, and refuses to link a file for which that gives 0."""
+    kept, removed, other = (mounted.one / name for name in ("directory/kept", "removed", "other"))
+    kept.parent.mkdir()
+    kept.touch()
+    other.touch()
+    removed.hardlink_to(kept)
+    with slow_removals(files, mounted, removed.name), ThreadPoolExecutor(1) as pool:
+        with opened(kept.parent, os.O_RDONLY) as directory:
+            removing = pool.submit(removed.unlink) if removal == "unlink" else pool.submit(other.rename, removed)
+            while not removing.done():
+                os.stat(kept.name, dir_fd=directory) if look == "stat" else os.listdir(directory)
+                time.sleep(0.02)
+        removing.result()
+    (mounted.one / "new").hardlink_to(kept)
+    assert kept.stat().st_nlink == 2

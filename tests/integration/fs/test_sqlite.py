@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.proto import filesystems_pb2 as pb
 from tests.integration.fs import sqlite_writer
 from tests.integration.fs.cluster import FsPlayground, until
@@ -286,6 +287,9 @@ def test_frozen_mount_keeps_a_database_from_a_pod_with_exclusive_locking_mode(sp
             os.kill(pid, signal.SIGSTOP)
         try:
             path = f"/claim/{here.name}"
+            # The report must name the file although the mount no longer tracks the kernel's lookup of it.
+            time.sleep(HOLD_SECONDS)
+            os.stat(f"{there}-wal")
             until(lambda: new.insert("new") == "committed" or path in reported_paths(space, holder_expired=True))
         finally:
             for pid in frozen:

@@ -62,6 +62,7 @@ from curve_storage.fs.metadata.ops.journaled import changes_content
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice, overlap
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.delegations import CHANGED_SINCE_REVOCATION, AcquireDelegation, ReturnDelegation
+from curve_storage.fs.protocol.requests.leases import EntryName
 from curve_storage.fs.protocol.requests.slices import MAX_SLICES_PER_COMMAND, Allocate, Append, SetWriteError, Write
 from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
@@ -92,6 +93,7 @@ class OpenFile:
         capabilities_checked_at: The inode's `change` counter when the file was last checked for Linux file
             capabilities, which a write must remove.
         kernel_view: What the kernel knows of the file, which tells whether its cached pages are outdated.
+        opened_as: The name by which the file was last opened, if known. It may be outdated, and is only for messages.
         flushing: Held during a flush, and during changes that must be ordered with flushes.
         releasing: Held while a handle is released, so that exactly one release is the last, and no new lock overtakes
             it.
@@ -121,6 +123,7 @@ class OpenFile:
         """Whether an append has been committed synchronously since the file was opened."""
         self.exclusive_owners: set[tuple[int, bool]] = set()
         """The lock owners that may hold an exclusive lock, each with whether that is a flock(2) lock."""
+        self.opened_as: EntryName | None = None
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
         self._directory = directory

@@ -11,6 +11,7 @@ what it has cached, and invalidates that when the metaserver reports a change.
 - `invalidation_poller`: receives invalidations and the recalls of delegations from the metaservers.
 - `recent_listings`: answers repeated listings and lookups of missing names.
 - `pending_replies`: finds out when the kernel has processed a reply.
+- `pending_removals`: keeps the kernel's link count correct while a hard link is removed.
 - `publishing`: stores the data of files before a rename publishes them.
 - `moved_directories`: keeps `..` correct in a directory that another mount has moved.
 - `directory_statistics`: counts requests by quota directory, for the metrics of each PVC.

@@ -38,6 +38,7 @@ from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.lock_ops import LockOperations
 from curve_storage.fs.mount.metadata_replies import MetadataReplies
 from curve_storage.fs.mount.moved_directories import MovedDirectories
+from curve_storage.fs.mount.pending_removals import PendingRemovals
 from curve_storage.fs.mount.publishing import Publisher
 from curve_storage.fs.mount.readdir import DirectoryReader
 from curve_storage.fs.mount.recent_listings import RecentListings
@@ -45,7 +46,7 @@ from curve_storage.fs.mount.xattr_ops import XattrOperations
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Lookup, Remove, Rename
-from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, EntryName
 from curve_storage.fs.protocol.requests.quotas import GetUsage
 from curve_storage.fs.protocol.requests.slices import Allocate
 from curve_storage.fuse import abi, handshake
@@ -127,7 +128,8 @@ class FilesystemOperations(Operations):
         self._locks = LockManager(filesystem)
         self._publisher = Publisher(filesystem)
         self._replies = MetadataReplies(filesystem, self._cache, self._moved, self.directories)
-        self.reader = DirectoryReader(filesystem, self._cache, self._listings, self._replies)
+        self._removals = PendingRemovals(filesystem, self._cache)
+        self.reader = DirectoryReader(filesystem, self._cache, self._listings, self._replies, self._removals)
         self.xattrs = XattrOperations(filesystem, self._cache)
         self.locks = LockOperations(self._locks)
 
@@ -155,7 +157,7 @@ class FilesystemOperations(Operations):
         reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
         if reply.errno:
             return errno.ENOENT
-        inode = self._files.local_view(reply.inode)
+        inode = await self._removals.with_kernel_links(self._files.local_view(reply.inode))
         await self._files.pages.drop_if_stale(inode)
         if inode.is_directory:
             await self._moved.before_entry(request.pid, inode)
@@ -222,6 +224,7 @@ class FilesystemOperations(Operations):
             truncation = SetAttributes(inode.ino, self._files.now(), size=0)
             inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, truncation)
         opened = self._open_new(request, inode, flags, caching.since)
+        self._files.files[inode.ino].opened_as = EntryName(ino, name)
         return self._replies.entry(ino, name, inode, caching) + opened
 
     async def _tmpfile(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -252,9 +255,9 @@ class FilesystemOperations(Operations):
     async def _unlink(self, request: Request, ino: int, body: memoryview, directory: bool = False) -> bytes:
         command = Remove(ino, _names(body)[0], directory, self._files.now())
         self._listings.forget(ino)
-        reply = await self._metadata.execute(ino, command, request.fuse_request_id)
+        unlinked = await self._removals.execute(request, command)
         self._cache.names.forget((ino, command.name))
-        await self._files.on_unlinked(reply.unlinked)
+        await self._files.on_unlinked(unlinked)
         return b""
 
     async def _rmdir(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -280,11 +283,11 @@ class FilesystemOperations(Operations):
         command = Rename(source, old_name, target, new_name, self._files.now(), no_replace, exchange)
         self._listings.forget(source)
         self._listings.forget(target)
-        reply = await self._metadata.execute(source, command, request.fuse_request_id)
+        unlinked = await self._removals.execute(request, command)
         moved = self._cache.on_renamed((source, old_name), (target, new_name), exchange=exchange)
         if moved in self._moved.parents:
             self._moved.parents[moved] = target
-        await self._files.on_unlinked(reply.unlinked)
+        await self._files.on_unlinked(unlinked)
         return b""
 
     async def _prepare_rename(self, parent: int, name: bytes) -> None:
@@ -313,6 +316,7 @@ class FilesystemOperations(Operations):
         # Those of an open file wait in any case.
         may_cache = ino in self._files.handles.by_inode or self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not may_cache))
+        inode = await self._removals.with_kernel_links(inode)
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
         await self._files.pages.drop_if_stale(inode)
@@ -358,9 +362,12 @@ class FilesystemOperations(Operations):
 
     async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
+        name = self._cache.names.find(ino)
         handle, keep_pages = await self._files.open(
             request.fuse_request_id, ino, flags, self._cache.recent_size(ino), self._cache.cached_size(ino)
         )
+        if name is not None:
+            self._files.files[ino].opened_as = name
         return _encode_open_reply(handle, flags, keep_pages=keep_pages)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:

@@ -161,8 +161,12 @@ class KernelCache:
         may_have_acl = sent.had_xattrs or inode.ino in self._with_acl
         return 0.0 if may_have_acl and not is_getattr else timeout
 
+    def watch(self, reply: KernelReply, ino: int) -> None:
+        """Record that the kernel is sent a reply without attributes about an inode, for `wait_until_processed`."""
+        self._pending.add(reply, ino, self._now())
+
     async def wait_until_processed(self, reply: KernelReply) -> None:
-        """Wait until the kernel has processed a reply that was passed to `cache_attributes`."""
+        """Wait until the kernel has processed a reply that was passed to `cache_attributes` or `watch`."""
         await self._pending.wait_for_any(set(reply.inos), [reply])
 
     def may_cache_getattr(self, ino: int) -> bool:

@@ -15,6 +15,7 @@ from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.mount import replies
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.metadata_replies import MetadataReplies
+from curve_storage.fs.mount.pending_removals import PendingRemovals
 from curve_storage.fs.mount.recent_listings import RecentListings
 from curve_storage.fs.protocol.model import FIRST_POSITION
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
@@ -37,12 +38,18 @@ class DirectoryReader:
     """Lists directories, from `listings` if they were listed a moment ago, and otherwise from the metaserver."""
 
     def __init__(
-        self, files: Filesystem, cache: KernelCache, listings: RecentListings, encoder: MetadataReplies
+        self,
+        files: Filesystem,
+        cache: KernelCache,
+        listings: RecentListings,
+        encoder: MetadataReplies,
+        removals: PendingRemovals,
     ) -> None:
         self._files = files
         self._cache = cache
         self._listings = listings
         self._encoder = encoder
+        self._removals = removals
 
     async def read(self, request: Request, ino: int, body: memoryview, plus: bool) -> bytes:
         """Return one page of a directory's listing, for READDIR or, with `plus`, for READDIRPLUS."""
@@ -59,10 +66,7 @@ class DirectoryReader:
         reply = await self._files.metadata.query(ino, ListDirectory(ino, after, _entries_per_page(buffer_size, plus)))
         entries = self._entries_of(ino, after, reply)
         if plus:
-            # The kernel adopts these attributes, which must not meet outdated pages of a file that is open here.
-            for _, _, _, inode in entries:
-                if inode is not None and inode.ino in self._files.files:
-                    await self._files.pages.drop_if_stale(inode)
+            await self._prepare_attributes(entries)
         page, sent_count = replies.listing(
             entries, buffer_size, plus=plus, encode=lambda name, inode: self._encoder.entry(ino, name, inode, caching)
         )
@@ -70,6 +74,14 @@ class DirectoryReader:
             is_last = reply.is_last and sent_count == len(entries)
             self._listings.add(ino, caching.since, after, entries[:sent_count], is_last=is_last)
         return page
+
+    async def _prepare_attributes(self, entries: list[replies.ListingEntry]) -> None:
+        """Correct the link counts in `entries`, and drop the outdated pages that their attributes must not meet."""
+        for index, (name, position, ino, inode) in enumerate(entries):
+            if inode is not None:
+                entries[index] = (name, position, ino, await self._removals.with_kernel_links(inode))
+                if ino in self._files.files:
+                    await self._files.pages.drop_if_stale(inode)
 
     def _entries_of(self, ino: int, after: int, reply: ListReply) -> list[replies.ListingEntry]:
         """Return the (name, position, inode number, inode) of each entry that follows the position `after`."""

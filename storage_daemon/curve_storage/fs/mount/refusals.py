@@ -33,7 +33,7 @@ _log = logs.get("files")
 
 
 class RefusalReporter:
-    """Reports the refusals of one mount. A failed report is logged, and the next refusal repeats it.
+    """Reports the refusals of one mount. A failed report is logged, and a later refusal repeats it.
 
     `find_name` returns a name by which the kernel has recently looked up an inode, or None.
     """
@@ -69,7 +69,7 @@ class RefusalReporter:
                     await self._cluster.mds.filesystems.ReportRefusal(refusal, timeout=timeout)
         except (OSError, CurveError) as error:
             _log.warning(
-                "failed to report a database or volume that another node is using; the next attempt to use it retries",
+                "failed to report a database or volume that another node is using; a later attempt to use it retries",
                 ino=ino,
                 reason=str(error) or "timed out",
             )
@@ -106,8 +106,11 @@ class RefusalReporter:
         if inode.lock_file_name is not None:
             entry = EntryName(inode.lock_file_name.parent, inode.lock_file_name.name)
         else:
-            # No other inode records a name. If the kernel's is not known either, the path still shows the PVC.
-            entry = self._find_name(ino) or EntryName(inode.quota_dir or ROOT_INO, b"(inode %d)" % ino)
+            # No other inode records a name, and the kernel's last lookup can be long ago. If the file was opened by an
+            # earlier data process, the path still shows the PVC.
+            file = self._filesystem.files.get(ino)
+            known = self._find_name(ino) or (file.opened_as if file is not None else None)
+            entry = known or EntryName(inode.quota_dir or ROOT_INO, b"(inode %d)" % ino)
         path = await path_of(self._metadata, await self._get_inode(entry.directory))
         return entry.name if path is None else path + b"/" + entry.name
 
