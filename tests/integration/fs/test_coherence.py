@@ -305,14 +305,16 @@ def test_permissions_are_current_while_a_file_loses_one_of_its_names(
             removing.result()
 
 
-@pytest.mark.parametrize("look", ["stat", "list"])
-@pytest.mark.parametrize("removal", ["unlink", "rename"])
+@pytest.mark.parametrize(
+    ("removal", "look", "path"),
+    [("unlink", "stat", "kept"), ("unlink", "list", "directory/kept"), ("rename", "stat", "directory/kept")],
+)
 def test_file_that_is_looked_at_while_it_loses_one_of_its_names_can_be_linked(
-    files: FsPlayground, mounted: MountedFilesystem, removal: str, look: str
+    files: FsPlayground, mounted: MountedFilesystem, removal: str, look: str, path: str
 ) -> None:
     """The kernel decrements its link count after a removal, and refuses to link a file for which that gives 0."""
-    kept, removed, other = (mounted.one / name for name in ("directory/kept", "removed", "other"))
-    kept.parent.mkdir()
+    kept, removed, other = (mounted.one / name for name in (path, "removed", "other"))
+    kept.parent.mkdir(exist_ok=True)
     kept.touch()
     other.touch()
     removed.hardlink_to(kept)

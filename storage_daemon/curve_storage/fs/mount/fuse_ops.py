@@ -157,7 +157,8 @@ class FilesystemOperations(Operations):
         reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
         if reply.errno:
             return errno.ENOENT
-        inode = await self._removals.with_kernel_links(self._files.local_view(reply.inode))
+        inode = self._files.local_view(reply.inode)
+        await self._removals.before_attributes(inode, caching)
         await self._files.pages.drop_if_stale(inode)
         if inode.is_directory:
             await self._moved.before_entry(request.pid, inode)
@@ -316,7 +317,7 @@ class FilesystemOperations(Operations):
         # Those of an open file wait in any case.
         may_cache = ino in self._files.handles.by_inode or self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not may_cache))
-        inode = await self._removals.with_kernel_links(inode)
+        await self._removals.before_attributes(inode, caching)
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
         await self._files.pages.drop_if_stale(inode)

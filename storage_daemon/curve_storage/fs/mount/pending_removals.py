@@ -1,23 +1,24 @@
-"""Keep the kernel from counting the removal of a hard link twice.
+"""Correct the kernel's link count of a file that is looked at while it loses one of its names.
 
 When the kernel processes the reply to an unlink, or to a rename that replaces a name, it decrements its own link count
-of the file. If it has already received the new count through another of the file's names, its count is then too low.
-At 0, link(2) fails with ENOENT without asking the mount. A reply that shows the effect of a removal is corrected:
+of the file. If it has already received the new count through another name, its count is then too low. At 0, link(2)
+fails with ENOENT without asking the mount. The remedy depends on when a reply shows the effect of the removal:
 
-- While the removal is unanswered, the reply gets the former count. It must not wait for the removal, because the kernel
-  then discards all its attributes, and would check permissions with old ones.
-- After the answer, the kernel may already have decremented its count. The reply waits for the moment that this takes.
+- Before the removal is answered. That answer then waits until the file's other names have been invalidated, so that the
+  next use of one brings the right count. The reply itself must not wait for the removal: the kernel would discard it as
+  outdated, and check permissions with older attributes.
+- Afterwards. The reply waits for the moment in which the kernel processes the removal.
 
 The effect is recognized by the file's ctime, which a removal sets to its own time. It is missed if the file has changed
-again, or if the removal was resent to a new data process. The kernel's next lookup then corrects the count.
+again, or if the removal was resent to a new data process. The count is then too low until the cached name times out.
 """
 
 from collections import OrderedDict
+from contextlib import suppress
 from typing import Final
 
-from msgspec.structs import replace
-
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.mount.cached_names import NameKey
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.pending_replies import KernelReply
 from curve_storage.fs.protocol.model import Inode
@@ -29,15 +30,22 @@ _MAX_REMOVALS: Final = 4096
 
 
 class _Removal:
-    """An unlink or a rename that removes a name of the file `ino`.
+    """An unlink or a rename that removes the name `name`.
 
-    A rename also sets the ctime of the file that it moves. An unlink changes only one file, so its `ino` is None.
+    Attributes:
+        ino: The file that loses the name, or 0 if that is not known yet. A rename must know it from the start, because
+            it also sets the ctime of the file that it moves.
+        was_shown: Whether the kernel has been sent the new link count before the answer.
+        processed_by: The monotonic time at which the kernel was first found to have processed the answer.
     """
 
-    def __init__(self, ino: int | None, reply: KernelReply) -> None:
+    def __init__(self, name: NameKey, ino: int, reply: KernelReply) -> None:
+        self.name = name
         self.ino = ino
         self.reply = reply
+        self.was_shown = False
         self.is_answered = False
+        self.processed_by = float("inf")
 
 
 class PendingRemovals:
@@ -45,6 +53,7 @@ class PendingRemovals:
 
     def __init__(self, filesystem: Filesystem, cache: KernelCache) -> None:
         self._metadata = filesystem.metadata
+        self._now = filesystem.clock.monotonic
         self._cache = cache
         self._by_time: OrderedDict[int, _Removal] = OrderedDict()
 
@@ -61,31 +70,45 @@ class PendingRemovals:
             raise
         if removal is None or reply.unlinked:
             self._by_time.pop(command.time, None)
-        else:
-            removal.is_answered = True
-            # A reply is watched under an inode that it concerns, and only the directory is always known.
-            self._cache.watch(removal.reply, command.parent)
-        return reply.unlinked
+            return reply.unlinked
+        if removal.was_shown:
+            # The kernel drops this name by itself, and has locked its directory against an invalidation.
+            self._cache.names.forget(removal.name)
+            # The removal has succeeded even if this fails.
+            with suppress(OSError):
+                await self._cache.invalidate([], [removal.ino], {removal.ino})
+        removal.is_answered = True
+        # A reply is watched under an inode that it concerns, and only the directory is always known.
+        self._cache.watch(removal.reply, command.parent)
+        return []
 
     def _track(self, request: Request, command: Remove | Rename) -> _Removal | None:
         """Record a command, unless it is a rename that is not known to replace a name."""
-        replaced: int | None = None
         if isinstance(command, Rename):
-            replaced = self._cache.names.inode_of((command.new_parent, command.new_name))
-            if not replaced or command.exchange:
+            name = (command.new_parent, command.new_name)
+            ino = self._cache.names.inode_of(name)
+            if not ino or command.exchange:
                 return None
-        removal = _Removal(replaced, self._cache.begin(request))
+        else:
+            name = (command.parent, command.name)
+            ino = 0
+        removal = _Removal(name, ino, self._cache.begin(request))
         self._by_time[command.time] = removal
         if len(self._by_time) > _MAX_REMOVALS:
             self._by_time.popitem(last=False)
         return removal
 
-    async def with_kernel_links(self, inode: Inode) -> Inode:
-        """Return the inode to send to the kernel, with a link count that is right after the kernel's own decrement."""
+    async def before_attributes(self, inode: Inode, caching: KernelReply) -> None:
+        """Prepare a reply that gives an inode's attributes to the kernel."""
         removal = self._by_time.get(inode.ctime)
-        if removal is None or inode.is_directory or not inode.links or removal.ino not in (None, inode.ino):
-            return inode
-        if not removal.is_answered:
-            return replace(inode, links=inode.links + 1)
-        await self._cache.wait_until_processed(removal.reply)
-        return inode
+        if removal is None or inode.is_directory or not inode.links or removal.ino not in (0, inode.ino):
+            return
+        if removal.is_answered:
+            await self._cache.wait_until_processed(removal.reply)
+            removal.processed_by = min(removal.processed_by, self._now())
+        else:
+            removal.ino = inode.ino
+            removal.was_shown = True
+        # Only a request that begins after the decrement corrects the count, so no earlier one may renew a name.
+        if removal.was_shown and caching.since <= removal.processed_by:
+            caching.is_cacheable = False

@@ -66,7 +66,13 @@ class DirectoryReader:
         reply = await self._files.metadata.query(ino, ListDirectory(ino, after, _entries_per_page(buffer_size, plus)))
         entries = self._entries_of(ino, after, reply)
         if plus:
-            await self._prepare_attributes(entries)
+            for _, _, _, inode in entries:
+                if inode is None:
+                    continue
+                await self._removals.before_attributes(inode, caching)
+                # The kernel adopts these attributes, which must not meet outdated pages of a file that is open here.
+                if inode.ino in self._files.files:
+                    await self._files.pages.drop_if_stale(inode)
         page, sent_count = replies.listing(
             entries, buffer_size, plus=plus, encode=lambda name, inode: self._encoder.entry(ino, name, inode, caching)
         )
@@ -74,14 +80,6 @@ class DirectoryReader:
             is_last = reply.is_last and sent_count == len(entries)
             self._listings.add(ino, caching.since, after, entries[:sent_count], is_last=is_last)
         return page
-
-    async def _prepare_attributes(self, entries: list[replies.ListingEntry]) -> None:
-        """Correct the link counts in `entries`, and drop the outdated pages that their attributes must not meet."""
-        for index, (name, position, ino, inode) in enumerate(entries):
-            if inode is not None:
-                entries[index] = (name, position, ino, await self._removals.with_kernel_links(inode))
-                if ino in self._files.files:
-                    await self._files.pages.drop_if_stale(inode)
 
     def _entries_of(self, ino: int, after: int, reply: ListReply) -> list[replies.ListingEntry]:
         """Return the (name, position, inode number, inode) of each entry that follows the position `after`."""
