@@ -162,7 +162,7 @@ class KernelCache:
         return 0.0 if may_have_acl and not is_getattr else timeout
 
     def watch(self, reply: KernelReply, ino: int) -> None:
-        """Record that the kernel is sent a reply without attributes about an inode, for `wait_until_processed`."""
+        """Track a reply without attributes until the kernel has processed it. Invalidations of `ino` wait for that."""
         self._pending.add(reply, ino, self._now())
 
     async def wait_until_processed(self, reply: KernelReply) -> None:

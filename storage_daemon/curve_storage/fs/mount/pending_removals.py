@@ -1,4 +1,4 @@
-"""Correct the kernel's link count of a file that is looked at while it loses one of its names.
+"""Correct the kernel's link count of a file whose attributes are read while one of its hard links is removed.
 
 When the kernel processes the reply to an unlink, or to a rename that replaces a name, it decrements its own link count
 of the file. If it has already received the new count through another name, its count is then too low. At 0, link(2)
@@ -10,7 +10,11 @@ fails with ENOENT without asking the mount. The remedy depends on when a reply s
 - Afterwards. The reply waits for the moment in which the kernel processes the removal.
 
 The effect is recognized by the file's ctime, which a removal sets to its own time. It is missed if the file has changed
-again, or if the removal was resent to a new data process. The count is then too low until the cached name times out.
+again, if the removal was resent to a new data process, or if a rename replaces a name that is not cached. The count is
+then too low until the cached name times out. A link(2) that overlaps the removal can also still fail.
+
+The kernel locks the directory during a removal, so another name in the same directory cannot be invalidated. The answer
+then waits until that name has timed out, for at most HOLD_SECONDS.
 """
 
 from collections import OrderedDict
@@ -26,13 +30,14 @@ from curve_storage.fs.protocol.requests.directories import Remove, Rename
 from curve_storage.fuse.request import Request
 
 _MAX_REMOVALS: Final = 4096
-"""The number of recent removals that are remembered. Nearly all of them have been processed."""
+"""The maximum number of tracked removals. Beyond it, the oldest is forgotten."""
 
 
 class _Removal:
-    """An unlink or a rename that removes the name `name`.
+    """The progress of an unlink, or of a rename that replaces a directory entry.
 
     Attributes:
+        name: The directory entry that is removed or replaced.
         ino: The file that loses the name, or 0 if that is not known yet. A rename must know it from the start, because
             it also sets the ctime of the file that it moves.
         was_shown: Whether the kernel has been sent the new link count before the answer.
@@ -58,7 +63,7 @@ class PendingRemovals:
         self._by_time: OrderedDict[int, _Removal] = OrderedDict()
 
     async def execute(self, request: Request, command: Remove | Rename) -> list[int]:
-        """Run a command, and return the inodes that have lost their last link.
+        """Run an unlink or a rename, and return the inodes that have lost their last link.
 
         If there are none, the FUSE reply must be sent before the event loop runs anything else.
         """
@@ -99,7 +104,7 @@ class PendingRemovals:
         return removal
 
     async def before_attributes(self, inode: Inode, caching: KernelReply) -> None:
-        """Prepare a reply that gives an inode's attributes to the kernel."""
+        """Delay a reply with attributes, or make it uncacheable, if it shows the effect of a pending removal."""
         removal = self._by_time.get(inode.ctime)
         if removal is None or inode.is_directory or not inode.links or removal.ino not in (0, inode.ino):
             return
