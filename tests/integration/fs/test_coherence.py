@@ -327,3 +327,27 @@ def test_file_that_is_looked_at_while_it_loses_one_of_its_names_can_be_linked(
         removing.result()
     (mounted.one / "new").hardlink_to(kept)
     assert kept.stat().st_nlink == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lock_path", ["lock", "directory/lock"])
+def test_lock_file_that_both_mounts_poll_can_be_linked_repeatedly(here: Path, there: Path, lock_path: str) -> None:
+    """Mail programs lock a mailbox in this way. Each unlink waits for the other mount, so stats overlap it."""
+    own, lock = here / "own", here / lock_path
+    lock.parent.mkdir(exist_ok=True)
+    own.touch()
+
+    def lock_and_unlock() -> None:
+        for _ in range(1000):
+            lock.hardlink_to(own)
+            time.sleep(0.002)  # for the other mount to cache the name
+            lock.unlink()
+
+    def poll(path: Path) -> None:
+        while not locking.done():
+            path.exists()
+
+    with ThreadPoolExecutor(3) as pool:
+        locking = pool.submit(lock_and_unlock)
+        list(pool.map(poll, [own, there / lock_path]))
+        locking.result()
