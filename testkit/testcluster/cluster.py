@@ -268,7 +268,8 @@ class KubeCluster:
                     if done():
                         return
                 except CommandFailed as error:
-                    reason = step.detail = error.what.splitlines()[-1][:160]
+                    reason = error.what.splitlines()[-1]
+                    step.detail = reason[:160]
                 if extend and time.monotonic() >= next_look:
                     next_look = time.monotonic() + POD_POLL_INTERVAL
                     with suppress(CommandFailed):
