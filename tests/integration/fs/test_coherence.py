@@ -332,7 +332,11 @@ def test_file_that_is_looked_at_while_it_loses_one_of_its_names_can_be_linked(
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_path", ["lock", "directory/lock"])
 def test_lock_file_that_both_mounts_poll_can_be_linked_repeatedly(here: Path, there: Path, lock_path: str) -> None:
-    """Mail programs lock a mailbox in this way. Each unlink waits for the other mount, so stats overlap it."""
+    """Link and unlink a lock file, as mail programs do, while both mounts stat it. No link may fail with ENOENT.
+
+    An unlink waits for the other mount if that has cached the name, so a stat can overlap it. This happens only by
+    chance, which is why the test needs many rounds.
+    """
     own, lock = here / "own", here / lock_path
     lock.parent.mkdir(exist_ok=True)
     own.touch()
