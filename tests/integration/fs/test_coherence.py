@@ -344,7 +344,7 @@ def test_lock_file_that_both_mounts_poll_can_be_linked_repeatedly(here: Path, th
     def lock_and_unlock() -> None:
         for _ in range(1000):
             lock.hardlink_to(own)
-            time.sleep(0.002)  # for the other mount to cache the name
+            (there / lock_path).stat()  # so that the other mount has cached the name
             lock.unlink()
 
     def poll(path: Path) -> None:
