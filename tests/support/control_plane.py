@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -86,11 +86,11 @@ class ControlPlane:
             # taint.
             extra = ["--endpoint-reconciler-type=none", "--disable-admission-plugins=TaintNodesByCondition"]
             self._start("kube-apiserver", [*command, "--bind-address=127.0.0.1", *extra, *self._flags])
-            self._wait(lambda: self.kubectl("get", "--raw", "/readyz").returncode == 0)
+            self.wait(lambda: self.kubectl("get", "--raw", "/readyz").returncode == 0)
             command = control_plane.manager(manager, credentials)
             controllers = f"--controllers={','.join(self._controllers)}"
             self._start("kube-controller-manager", [*command, "--secure-port=0", controllers, *UNTHROTTLED])
-            self._wait(lambda: self.kubectl("get", "serviceaccount", "default").returncode == 0)
+            self.wait(lambda: self.kubectl("get", "serviceaccount", "default").returncode == 0)
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -125,7 +125,7 @@ class ControlPlane:
             return json.loads(self.kubectl("get", "jobs", "-n", namespace, selector, "-o", "json").stdout)["items"]
 
         # The operator writes the status after it has created all Jobs.
-        self._wait(lambda: "EarlierData" in self.kubectl("get", "curveclusters", "-n", namespace, "-o", "json").stdout)
+        self.wait(lambda: "EarlierData" in self.kubectl("get", "curveclusters", "-n", namespace, "-o", "json").stdout)
         for job in list_jobs():
             name = job["metadata"]["name"]
             template = job["spec"]["template"]
@@ -141,7 +141,8 @@ class ControlPlane:
         with (self._folder / f"{name}.log").open("wb") as log:
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
-    def _wait(self, done: Any) -> None:
+    def wait(self, done: Callable[[], object]) -> None:
+        """Wait until `done` returns a true value. Raise WaitTimeout after START_TIMEOUT, and fail if a server ends."""
         deadline = time.monotonic() + START_TIMEOUT
         while not done():
             for name, process in self._processes.items():

@@ -30,6 +30,7 @@ from tests.unit.operator.test_restore_claims import backup
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(600)]
 
 DRIVER = "block.csi.curve.io"
+AS_DASHBOARD = (f"--as=system:serviceaccount:{HOME}:curve-dashboard", "--dry-run=server")
 OBJECTS = """
 apiVersion: apps/v1
 kind: Deployment
@@ -98,6 +99,9 @@ def installed(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monk
         )
         made.kubectl.run("wait", "--for=condition=Established", "crd", "--all", "--timeout=50s")
         plane.apply(*chart(actions=True), OBJECTS)
+        # The API server learns of an admission policy with a delay, and admits everything until then.
+        forbidden = ("delete", *AS_DASHBOARD, "-n", HOME, "lease/leader")
+        plane.wait(lambda: "denied request" in plane.kubectl(*forbidden).stderr)
         token = made.kubectl.run("create", "token", "curve-dashboard").strip()
         monkeypatch.setenv("KUBECONFIG", str(made.write_kubeconfig(token)))
         yield made
@@ -149,19 +153,17 @@ async def test_administrator_restores_deleted_claims_and_the_pod_can_do_no_more(
     assert "hostPath" not in volume["spec"] and "volume recover 7" in (tmp_path / "log").read_text()
     assert not kubectl.objects("volumesnapshots,volumesnapshotcontents", "-n", "gone")
 
-    as_dashboard = (f"--as=system:serviceaccount:{HOME}:curve-dashboard", "--dry-run=server")
     secret = {"nodeStageSecretRef": {"namespace": "kube-system", "name": "token"}}
     for source in ({"csi": None, "hostPath": {"path": "/"}}, {"csi": volume["spec"]["csi"] | secret}):
         forged = volume | {"metadata": {"name": "forged"}, "spec": volume["spec"] | source}
         with pytest.raises(CurveError, match="only PersistentVolumes of Curve's drivers"):
-            kubectl.run("create", *as_dashboard, "--validate=false", "-f", "-", stdin=json.dumps(forged))
+            kubectl.run("create", *AS_DASHBOARD, "--validate=false", "-f", "-", stdin=json.dumps(forged))
     with pytest.raises(CurveError, match="that a restore has created"):
-        kubectl.run("delete", *as_dashboard, "volumesnapshot/daily")
+        kubectl.run("delete", *AS_DASHBOARD, "volumesnapshot/daily")
 
 
 def test_pod_cannot_reach_a_node_through_options_or_namespaces_or_end_a_leadership(installed: Kubernetes) -> None:
     kubectl = installed.kubectl
-    as_dashboard = (f"--as=system:serviceaccount:{HOME}:curve-dashboard", "--dry-run=server")
 
     def create(options: list[str], attributes: dict[str, str], *flags: str) -> None:
         csi = {"driver": DRIVER, "volumeHandle": "1.c.default.7", "volumeAttributes": attributes}
@@ -169,28 +171,28 @@ def test_pod_cannot_reach_a_node_through_options_or_namespaces_or_end_a_leadersh
         volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pv"}, "spec": spec}
         kubectl.run("create", *flags, "--validate=false", "-f", "-", stdin=json.dumps(volume))
 
-    create(["noatime", "nodev", "data=journal"], {"encrypted": "true"}, *as_dashboard)
+    create(["noatime", "nodev", "data=journal"], {"encrypted": "true"}, *AS_DASHBOARD)
     with pytest.raises(CurveError, match="may not set mkfsOptions"):
-        create([], {"mkfsOptions": "-d /var/lib/kubelet/pods"}, *as_dashboard)
+        create([], {"mkfsOptions": "-d /var/lib/kubelet/pods"}, *AS_DASHBOARD)
     for option in ("rtdev=/dev/sdb", "noatime,journal_dev=2064"):
         with pytest.raises(CurveError, match="name a path or a device"):
-            create([option], {}, *as_dashboard)
+            create([option], {}, *AS_DASHBOARD)
 
     # The options that an administrator has set do not keep a restore from reserving the volume.
     create(["logdev=/dev/log"], {"mkfsOptions": "-O fast_commit"})
-    kubectl.run("patch", *as_dashboard, "pv/pv", '--patch={"spec": {"claimRef": {"namespace": "a", "name": "b"}}}')
+    kubectl.run("patch", *AS_DASHBOARD, "pv/pv", '--patch={"spec": {"claimRef": {"namespace": "a", "name": "b"}}}')
     with pytest.raises(CurveError, match="name a path or a device"):
-        kubectl.run("patch", *as_dashboard, "pv/pv", '--patch={"spec": {"mountOptions": ["logdev=/dev/sdb"]}}')
+        kubectl.run("patch", *AS_DASHBOARD, "pv/pv", '--patch={"spec": {"mountOptions": ["logdev=/dev/sdb"]}}')
 
     def create_namespace(**metadata: dict[str, str]) -> None:
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "new", **metadata}}
-        kubectl.run("create", *as_dashboard, "--validate=false", "-f", "-", stdin=json.dumps(namespace))
+        kubectl.run("create", *AS_DASHBOARD, "--validate=false", "-f", "-", stdin=json.dumps(namespace))
 
     create_namespace()
     for field in ("labels", "annotations"):
         with pytest.raises(CurveError, match="may not create a namespace with labels or annotations"):
             create_namespace(**{field: {"pod-security.kubernetes.io/enforce": "privileged"}})
 
-    kubectl.run("delete", *as_dashboard, "lease/record")
+    kubectl.run("delete", *AS_DASHBOARD, "lease/record")
     with pytest.raises(CurveError, match="only the Leases that a restore has created"):
-        kubectl.run("delete", *as_dashboard, "lease/leader")
+        kubectl.run("delete", *AS_DASHBOARD, "lease/leader")
