@@ -487,7 +487,7 @@ The PVC labels match those of `kubelet_volume_stats_*`. They follow a Persistent
 within about a minute. A manually created PersistentVolume of a file system has series of its own only if it names a
 quota directory. Reads that the kernel serves from its page cache are not counted.
 
-An attached block volume has at most 87 series on its node and the MDS together. Its backups add two.
+An attached block volume has at most 92 series on its node and the MDS together. Its backups add two.
 """
 
 

@@ -34,7 +34,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(400),
 ]
-SERIES_BUDGET = 87
+REFERENCE = ROOT / "docs/reference/metrics.md"
+SERIES_BUDGET = 92
 
 
 def claim(name: str) -> dict[str, str]:
@@ -70,16 +71,25 @@ def relabel(site: Site, *rounds: list[PersistentVolume]) -> None:
     site.on_cluster(run)
 
 
+def documented_labels() -> dict[str, set[str]]:
+    """Return the label names of each metric in the reference."""
+    rows = re.findall(r"(?m)^\| `(\w+)` \| \w+ \|(.*?)\|", REFERENCE.read_text())
+    return {name: set(re.findall(r"\w+", labels)) for name, labels in rows}
+
+
+def metric_of(series_name: str) -> str:
+    return re.sub(r"_(bucket|count|sum)$", "", series_name)
+
+
 def check_pages(site: Site) -> None:
     """Check that no daemon exports a series twice, or with a name or labels that differ from the reference."""
-    rows = re.findall(r"(?m)^\| `(\w+)` \| \w+ \|(.*?)\|", (ROOT / "docs/reference/metrics.md").read_text())
-    documented = {name: set(re.findall(r"\w+", labels)) for name, labels in rows}
+    documented = documented_labels()
     for daemon in site.metrics_addresses():
         samples = [each for each in read_samples(site.playground.layout(), daemon) if each.name.startswith("curve_")]
         assert len({(each.name, *each.labels.values()) for each in samples}) == len(samples), daemon
         assert "curve_build_info" in {each.name for each in samples}
         for each in samples:
-            assert documented[re.sub(r"_(bucket|count|sum)$", "", each.name)] == each.labels.keys() - {"le"}, each
+            assert documented[metric_of(each.name)] == each.labels.keys() - {"le"}, each
 
 
 def test_volume_series_follow_the_claim_and_stay_within_budget(site: Site) -> None:
@@ -103,8 +113,12 @@ def test_volume_series_follow_the_claim_and_stay_within_budget(site: Site) -> No
             by_distance = "curve_volume_replica_read_bytes_total"
             until(lambda: {each.labels["distance"] for each in series() if each.name == by_distance} == set(DISTANCES))
         assert claim_names() == {"first"}
-        # A shared volume also has curve_volume_owner, a mounted one four for its usage, and one with snapshots two.
-        assert 70 < len(series()) + 7 <= SERIES_BUDGET
+        # Each metric that this volume lacks adds one series to a volume that is, for example, mounted or encrypted.
+        exported = series()
+        volume_metrics = {name for name in documented_labels() if name.startswith("curve_volume_")}
+        absent = volume_metrics - {metric_of(each.name) for each in exported}
+        assert len(exported) + len(absent) == SERIES_BUDGET, absent
+        assert f"at most {SERIES_BUDGET} series" in REFERENCE.read_text()
 
         rebound = persistent_volume("block", handle, "second")
         relabel(site, [rebound])
