@@ -54,12 +54,16 @@ DECLARED_ONLY = {
     "curve_snapshotclone_files_total",
     "curve_snapshotclone_namespace_over_limit",
     "curve_snapshotclone_rest_requests_total",
+    "curve_snapshotclone_shared_transfers_total",
     "curve_snapshotclone_stopped_tasks_total",
     "curve_volume_local_fault",
     "curve_volume_restored_ratio",
     "curve_volumehost_memory_request_bytes",
 }
-"""Series of these need a rare event, large files, a keyring, a second site or Kubernetes. The reference lists them."""
+"""Metrics that only the reference can confirm.
+
+Their series need a rare event, large files, a keyring, a second site, a second snapshotclone instance or Kubernetes.
+"""
 
 
 @contextmanager
