@@ -37,7 +37,7 @@ def run_in(stage: str, script: str) -> str:
 SCRIPTS = {
     "curve": (
         "curve --help > /dev/null; python -c 'import curve_storage.wire.frame as m; print(m.__file__)'",
-        r"/wire/frame\.cpython-313-.*\.so",
+        r"/wire/frame\.cpython-314-.*\.so",
     ),
     "workload": ("fio --version", r"fio-3"),
     "postgres": ("patroni --version; postgres --version", r"\(PostgreSQL\) 17\."),
