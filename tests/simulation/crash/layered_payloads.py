@@ -22,6 +22,8 @@ _MAX_CHUNKS = 14
 """The workload stops adding empty chunks at this number, because the disk has few files."""
 _EMPTY_CHUNKS = [(5, 500), (5, 501), (5, 503), (6, 600)]
 """The (volume, chunk) pairs that are restored as zeros first. Only an empty chunk bypasses the WAL beside snapshots."""
+_CLONE_TARGETS = {5: range(550, 600), 6: range(650, 700)}
+"""The chunks that become clones, by volume. The MDS gives a clone new chunks, which are never unrestored."""
 placed: Counter[str] = Counter()
 """How many payloads of each kind have bypassed the WAL in the sweeps of this process."""
 
@@ -50,6 +52,8 @@ class RestoreState(SnapshotState):
         first = meta.offset // BLOCK_SIZE
         blocks = range(first, min(first + meta.length // BLOCK_SIZE, SPAN))
         if isinstance(command, Fill):
+            if meta.chunk in _CLONE_TARGETS[meta.volume]:
+                return self, "apply"
             numbers = dict(zip(blocks, command.numbers, strict=True))
             snapshots = {key: each._filled(meta.chunk, numbers) for key, each in self.snapshots.items()}
             return replace(self._filled(meta.chunk, numbers), snapshots=snapshots), "apply"
@@ -82,6 +86,12 @@ def _fill_with_zeros(volume: int, chunk: int) -> Fill:
     return Fill(commands.fill(volume, chunk, 0, CHUNK_SIZE), b"", meta, [0] * SPAN)
 
 
+def _initial_commands() -> list[Command]:
+    """Return the commands that follow the allocation of the unrestored chunks at the start of the log."""
+    clones = [(chunk, volume) for volume, chunks in _CLONE_TARGETS.items() for chunk in chunks]
+    return [Command(*commands.allocate(clones)), *(_fill_with_zeros(*each) for each in _EMPTY_CHUNKS)]
+
+
 class LayeredPayloadWorkload(SnapshotWorkload):
     """Mixes large writes and fills, often to empty chunks, into the commands for snapshots."""
 
@@ -89,12 +99,14 @@ class LayeredPayloadWorkload(SnapshotWorkload):
         super().__init__(rng, os)
         self.states[0, 0] = RestoreState()
         self.clients.is_restoring = True
+        self._clone_targets = {volume: list(chunks) for volume, chunks in _CLONE_TARGETS.items()}
+        self._initial = _initial_commands()
         # The external entries as the replica would have sent them most recently, by (index, term).
         self._resent: dict[tuple[int, int], LogEntry] = {}
 
     def command(self, before: Any) -> Command:
-        if len(self.entries) <= len(_EMPTY_CHUNKS):
-            return _fill_with_zeros(*_EMPTY_CHUNKS[len(self.entries) - 1])
+        if len(self.entries) <= len(self._initial):
+            return self._initial[len(self.entries) - 1]
         rng = self.rng
         kind = rng.random()
         volume = rng.choice((5, 5, 6))

@@ -114,6 +114,7 @@ class SnapshotWorkload(crash_sweep.Workload):
         self._spare = {volume: list(range(volume * 100, volume * 100 + 50)) for volume in (5, 6)}
         for volume, chunks in self._spare.items():
             self.clients.allocated[volume] += chunks
+        self._clone_targets = self._spare
         self._numbers = itertools.count(1000)
         self._queued: list[Command] = []
 
@@ -141,7 +142,7 @@ class SnapshotWorkload(crash_sweep.Workload):
 
     def _clone(self, volume: int, sn: int, source_volume: int, snapshot: int) -> Command:
         """Replace one of the volume's chunks by a clone, as a rollback does."""
-        chunk = self._spare[volume].pop(0)
+        chunk = self._clone_targets[volume].pop(0)
         source = self.rng.choice(self.clients.chunks[source_volume])
         self._owners[chunk] = volume
         self._queued.append(encoded(RetireRequest(GROUP, volume, [self.clients.chunks[volume].pop(0)])))

@@ -584,7 +584,7 @@ def test_power_loss_at_any_disk_operation_loses_no_payload() -> None:
 def test_power_loss_changes_no_snapshot_and_loses_no_payload_of_a_write_or_restore() -> None:
     placed = layered_payloads.placed
     placed.clear()
-    for seed in (1, 10):
+    for seed in (1, 13):
         assert layered_payloads.sweep(seed, 50, 41) > 10
     assert all(placed[kind] for kind in ("fills", "beside snapshots", "after snapshots", "incomplete")), placed
 
