@@ -517,3 +517,35 @@ def test_rollback_of_a_volume_that_is_being_restored_is_repeated(monkeypatch: py
         await site.expect({"/restored@good": "wbcd", "/restored": "wbcd"})
 
     run(scenario)
+
+
+def test_restore_fills_what_a_rollback_reads_if_the_survivor_missed_its_flattening(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(site: Rescuer) -> None:
+        service = await BackupService.start(site)
+        await site.create("/v", "abcd")
+        backup = await service.back_up("/v")
+        copying = Gate(monkeypatch, RestoreWriter, "list_unrestored")
+        task = await service.manager.restore(backup, TargetVolume(path="/restored"), instant=True)
+        await copying.reached.wait()
+        await site.write("/restored", "w...")
+        await site.snapshot("/restored@good")
+        await site.rollback("/restored@good")
+        await site.settle()
+        reporting = Gate(monkeypatch, instant_restore, "_send")
+
+        async def missed() -> None:
+            copying.opened.set()
+            await site.flatten("/restored")
+            await site.delete("/restored@good")
+            await site.settle()
+            await asyncio.sleep(10)
+
+        await site.rescue_after(missed)
+        reporting.opened.set()
+        await service.finish(task.id)
+        await site.expect({"/restored": "wbcd"})
+        await site.until("the replaced segments are freed", lambda: not site.tables.held)
+
+    run(scenario)

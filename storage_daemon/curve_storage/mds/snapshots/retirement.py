@@ -81,7 +81,9 @@ class SegmentRetirement:
             # *cut*. Cuts go to the copysets of current and held segments, but not to those of freed ones. If a segment
             # were freed before the cut had arrived, its copysets could miss the cut and keep that data.
             has_sent_latest_cut = entry.sent_cut_version == entry.cut_version
-            if has_sent_latest_cut:
+            # A restore from a backup fills the volume's first segments, and finds them among the held ones. A rescue
+            # can bring back a replica that has missed a flattening, and so still reads their unrestored blocks.
+            if has_sent_latest_cut and entry.pending_restore is None:
                 await self._free_unused(volume)
 
     async def _free_unused(self, volume: int) -> None:
