@@ -19,6 +19,7 @@ from curve_storage.block.chunkserver.disk.block_bitmap import to_mask
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.snapshot_service import survey
 from curve_storage.block.chunkserver.space.compaction import read_move
+from curve_storage.errors import NotRestored
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.snapshots import PIECE_TAG_BYTES, CloneRequest, CutRequest, RetireRequest, VolumeRequest
 from tests.simulation.crash import crash_sweep
@@ -164,7 +165,11 @@ class SnapshotWorkload(crash_sweep.Workload):
                 self._queued.append(encoded(survey(leader, volume)))
         if moves := [move for chunk in leader.layers.candidates if (move := leader.layers.next_move(chunk))]:
             no_peers: Any = None
-            move, data = await read_move(leader, self.rng.choice(moves), no_peers, lambda *_: None, max_blocks=6)
+            try:
+                move, data = await read_move(leader, self.rng.choice(moves), no_peers, lambda *_: None, max_blocks=6)
+            except NotRestored:
+                # A leader skips such a chunk until the restore has reached it.
+                return
             self._queued.append(LayerCommand(layer_commands.move_header(move), bytes(data)))
 
     async def install(self) -> None:
