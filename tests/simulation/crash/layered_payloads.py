@@ -23,7 +23,7 @@ _MAX_CHUNKS = 14
 _EMPTY_CHUNKS = [(5, 500), (5, 501), (5, 503), (6, 600)]
 """The (volume, chunk) pairs that are restored as zeros first. Only an empty chunk bypasses the WAL beside snapshots."""
 _CLONE_TARGETS = {5: range(550, 600), 6: range(650, 700)}
-"""The chunks that become clones, by volume. The MDS gives a clone new chunks, which are never unrestored."""
+"""The IDs of the chunks that each volume uses for clones. As in the product, they do not wait for a backup's data."""
 placed: Counter[str] = Counter()
 """How many payloads of each kind have bypassed the WAL in the sweeps of this process."""
 
@@ -87,7 +87,7 @@ def _fill_with_zeros(volume: int, chunk: int) -> Fill:
 
 
 def _initial_commands() -> list[Command]:
-    """Return the commands that follow the allocation of the unrestored chunks at the start of the log."""
+    """Return the commands that allocate the chunks for clones, and that fill `_EMPTY_CHUNKS` with zeros."""
     clones = [(chunk, volume) for volume, chunks in _CLONE_TARGETS.items() for chunk in chunks]
     return [Command(*commands.allocate(clones)), *(_fill_with_zeros(*each) for each in _EMPTY_CHUNKS)]
 

@@ -500,16 +500,22 @@ def test_staged_volume_is_not_published_after_its_rescue(kind: str, monkeypatch:
     run(scenario)
 
 
+async def take_snapshot_during_restore(site: Rescuer, service: BackupService, copying: Gate) -> Task:
+    """Start an instant restore of "abcd", write "w" while it waits at `copying`, and take /restored@good."""
+    await site.create("/v", "abcd")
+    backup = await service.back_up("/v")
+    task = await service.manager.restore(backup, TargetVolume(path="/restored"), instant=True)
+    await copying.reached.wait()
+    await site.write("/restored", "w...")
+    await site.snapshot("/restored@good")
+    return task
+
+
 def test_rollback_of_a_volume_that_is_being_restored_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(site: Rescuer) -> None:
         service = await BackupService.start(site)
-        await site.create("/v", "abcd")
-        backup = await service.back_up("/v")
         gate = Gate(monkeypatch, RestoreWriter, "list_unrestored")
-        task = await service.manager.restore(backup, TargetVolume(path="/restored"), instant=True)
-        await gate.reached.wait()
-        await site.write("/restored", "w...")
-        await site.snapshot("/restored@good")
+        task = await take_snapshot_during_restore(site, service, gate)
         await site.write("/restored", "xy..")
         await site.rescue_after(lambda: site.rollback("/restored@good"))
         gate.opened.set()
@@ -524,13 +530,8 @@ def test_restore_fills_what_a_rollback_reads_if_the_survivor_missed_its_flatteni
 ) -> None:
     async def scenario(site: Rescuer) -> None:
         service = await BackupService.start(site)
-        await site.create("/v", "abcd")
-        backup = await service.back_up("/v")
         copying = Gate(monkeypatch, RestoreWriter, "list_unrestored")
-        task = await service.manager.restore(backup, TargetVolume(path="/restored"), instant=True)
-        await copying.reached.wait()
-        await site.write("/restored", "w...")
-        await site.snapshot("/restored@good")
+        task = await take_snapshot_during_restore(site, service, copying)
         await site.rollback("/restored@good")
         await site.settle()
         reporting = Gate(monkeypatch, instant_restore, "_send")
