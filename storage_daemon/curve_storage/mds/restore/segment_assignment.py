@@ -95,6 +95,10 @@ class SegmentAssigner:
         # The newest with data wins, and the others with data are held. If all are empty, only the newest is kept.
         kept = with_data or [rivals[-1]]
         winner = kept[-1]
+        # A restore from a backup fills the oldest segment that is not freed, which must not be a loser.
+        restore = self._entry.pending_restore
+        if restore is not None and restore.covers(winner.index):
+            kept = [winner]
 
         result.records += [each.as_freed() for each in rivals if each not in kept]
         result.records += [self._hold_loser(loser, successor) for loser, successor in pairwise(kept)]
