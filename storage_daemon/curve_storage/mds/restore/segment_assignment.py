@@ -92,7 +92,7 @@ class SegmentAssigner:
         # place.
         if any(self._traces.has_data.get(each.first_chunk) for each in rivals):
             with_data = [each for each in with_data if each.first_chunk in self._traces.has_data]
-        # The newest with data wins, and the others with data are held. If all are empty, only the newest is kept.
+        # The newest with data wins, and the others with data are normally held. If all are empty, the newest wins.
         kept = with_data or [rivals[-1]]
         winner = kept[-1]
         # A restore from a backup fills the oldest segment that is not freed, which must not be a loser.

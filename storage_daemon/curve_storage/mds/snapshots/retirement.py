@@ -61,7 +61,10 @@ class SegmentRetirement:
                 await context.state.commit(replace(entry, retired=True))
 
     async def retire_held_segments(self, volume: int) -> None:
-        """Retire the segments that rollbacks have replaced, and mark as freed those that no snapshot includes."""
+        """Retire the segments that rollbacks have replaced, and mark as freed those that no snapshot includes.
+
+        None is freed while the volume is being restored from a backup.
+        """
         context = self._context
         tables = self._tables
         entry = tables.entries.get(volume)
@@ -81,8 +84,8 @@ class SegmentRetirement:
             # *cut*. Cuts go to the copysets of current and held segments, but not to those of freed ones. If a segment
             # were freed before the cut had arrived, its copysets could miss the cut and keep that data.
             has_sent_latest_cut = entry.sent_cut_version == entry.cut_version
-            # A restore from a backup fills the volume's first segments, and finds them among the held ones. A rescue
-            # can bring back a replica that has missed a flattening, and so still reads their unrestored blocks.
+            # A restore from a backup fills the volume's first segments, which a rollback turns into held ones. They
+            # must outlast a flattening, because a rescue can bring back a replica that missed it and still reads them.
             if has_sent_latest_cut and entry.pending_restore is None:
                 await self._free_unused(volume)
 
