@@ -34,15 +34,10 @@ from curve_storage.errors import (
     Fenced,
     InUse,
     PermissionDenied,
-    Unavailable,
 )
 from curve_storage.mds.api import restore_service
-from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord
-from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.instant_restores import SILENCE_SECONDS
-from curve_storage.mds.volumes.segments import Segments
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.api.service import BackupsService
@@ -53,12 +48,12 @@ from curve_storage.snapshotclone.steps.piece_restorer import PieceRestorer
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store.backup_reader import BackupReader, PageCache
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, Page, Piece
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB, MiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.world import ClientMachine
 from tests.simulation.fs.store import Store
-from tests.simulation.scenarios.test_metadata_restores import destroyed
+from tests.simulation.scenarios.test_metadata_restores import destroyed, failed_allocation
 from tests.simulation.scenarios.test_snapshot_operations import simulated
 
 pytestmark = pytest.mark.timeout(600)
@@ -393,36 +388,52 @@ async def test_restore_continues_after_the_metadata_and_its_task_are_lost(admin:
     await admin.expect({"/new@done": "wbcd"})
 
 
-@simulated
-async def test_restore_does_not_fill_a_failed_allocation_that_reached_a_lost_copyset(admin: Administrator) -> None:
-    metadata = admin.back_up_metadata()
-    intact, lost = sorted(admin.tables.copysets)[:2]
-    announce = ChunkAllocations.announce
-    failed: list[SegmentRecord] = []
+async def write_first_block(admin: Administrator) -> str:
+    await admin.write("/new", "w...")
+    return "wb.."
 
-    def choose(_segments: Segments, _entry: EntryRecord) -> tuple[PoolRecord, list[CopysetKey]]:
-        copysets = [intact, intact] if failed else [intact, lost]
-        return admin.tables.pools[intact[0]], copysets * (CHUNKS_PER_SEGMENT // 2)
 
-    async def fail_once(allocations: ChunkAllocations, volume: int, segments: Any, *more: Any, **options: Any) -> None:
-        await announce(allocations, volume, segments, *more, **options)
-        if options.get("unrestored") and not failed:
-            failed.extend(segments)
-            raise Unavailable("the reply is lost")
+async def discard_first_block(admin: Administrator) -> str:
+    """Leave the segment without data, so that it looks like the failed allocation."""
+    volume = await admin.open("/new")
+    await volume.discard(0, BLOCK_SIZE)
+    await volume.close()
+    return ".b.."
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Segments, "choose", choose)
-        patch.setattr(ChunkAllocations, "announce", fail_once)
-        service, _, task = await paused_restore(admin, "ab..")
-        await admin.write("/new", "w...")
-    assert failed
-    with destroyed(lost):
-        await admin.restore_metadata(metadata)
-        # A new instance of the service does not know the segment yet.
-        await service.runner.redirect(task.id)
-        service.store.away = False
-        await admin.expect({"/new": "wb.."})
-        await service.finish(task.id)
+
+async def replace_first_segment(admin: Administrator) -> str:
+    """Leave the segment to neither the volume nor a snapshot."""
+    await admin.snapshot("/new@s")
+    await admin.rollback("/new@s")
+    # After this discard, the flattening needs nothing from the backup.
+    volume = await admin.open("/new")
+    await volume.discard(0, GiB)
+    await volume.close()
+    await admin.write("/new", "xy..")
+    await admin.flatten("/new")
+    await admin.delete("/new@s")
+    await admin.settle()
+    return "xy.."
+
+
+@pytest.mark.parametrize("change", [write_first_block, discard_first_block, replace_first_segment])
+def test_restore_ignores_a_failed_allocation_that_reached_a_lost_copyset(
+    change: Callable[[Administrator], Awaitable[str]],
+) -> None:
+    async def scenario(admin: Administrator) -> None:
+        with failed_allocation(admin, unrestored=True) as lost:
+            service, _, task = await paused_restore(admin, "ab..")
+            contents = await change(admin)
+        with destroyed(lost):
+            await admin.restore_metadata(admin.back_up_metadata())
+            assert not (await describe(admin)).has_lost_data
+            # A new instance of the service does not know the segment yet.
+            await service.runner.redirect(task.id)
+            service.store.away = False
+            await admin.expect({"/new": contents})
+            await service.finish(task.id)
+
+    run_scenario(scenario)
 
 
 @simulated

@@ -13,12 +13,14 @@ from curve_storage.client import metadata_backup
 from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.restore.procedure import RestoreProcedure
-from curve_storage.mds.state.records import CopysetRecord
+from curve_storage.mds.state.records import CopysetRecord, EntryRecord, PoolRecord
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.view.reports import ClusterMonitor
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
+from curve_storage.mds.volumes.segments import Segments
 from curve_storage.proto import mds_pb2, metadata_pb2
-from curve_storage.units import CHUNK_SIZE, GiB
+from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.scenarios.test_snapshot_operations import Steps, read_everything
@@ -63,6 +65,31 @@ def destroyed(*keys: tuple[int, int]) -> Iterator[None]:
     with unreachable(*keys), pytest.MonkeyPatch.context() as patch:
         patch.setattr(RestoreProcedure, "_wait_for", rescue)
         yield
+
+
+@contextmanager
+def failed_allocation(admin: Administrator, *, unrestored: bool = False) -> Iterator[CopysetKey]:
+    """Fail the first allocation of this kind after the copysets have made it. Yield one that no later segment uses."""
+    shared, other = sorted(admin.tables.copysets)[:2]
+    announce = ChunkAllocations.announce
+    has_failed = False
+
+    def choose(_segments: Segments, _entry: EntryRecord) -> tuple[PoolRecord, list[CopysetKey]]:
+        copysets = [shared, shared] if has_failed else [shared, other]
+        return admin.tables.pools[shared[0]], copysets * (CHUNKS_PER_SEGMENT // 2)
+
+    async def fail_once(*arguments: Any, **options: Any) -> None:
+        nonlocal has_failed
+        await announce(*arguments, **options)
+        if options.get("unrestored", False) == unrestored and not has_failed:
+            has_failed = True
+            raise Unavailable("the reply is lost")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Segments, "choose", choose)
+        patch.setattr(ChunkAllocations, "announce", fail_once)
+        yield other
+    assert has_failed
 
 
 async def restore_without_accepting(admin: Administrator, backup: dict[str, bytes]) -> set[str]:
@@ -117,6 +144,19 @@ def test_data_that_the_backup_lacks_is_not_read_as_zeros_until_its_loss_is_accep
             assert "/v" in {each.code: each.message for each in admin.world.term().health.evaluate()}["data_lost"]
             await give_up(admin, {})
             await admin.expect({"/v": "bb..", "/v@s": "aa.."})
+
+    run_scenario(scenario)
+
+
+def test_failed_allocation_in_a_lost_copyset_is_freed() -> None:
+    async def scenario(admin: Administrator) -> None:
+        with failed_allocation(admin) as lost:
+            await admin.create("/v", "a...")
+        with destroyed(lost):
+            await admin.restore_metadata(admin.back_up_metadata())
+            await admin.until("the failed allocation is freed", lambda: not admin.tables.held)
+            assert "data_lost" not in {each.code for each in admin.world.term().health.evaluate()}
+            await admin.expect({"/v": "a..."})
 
     run_scenario(scenario)
 

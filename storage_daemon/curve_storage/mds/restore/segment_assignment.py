@@ -70,8 +70,14 @@ class SegmentAssigner:
         """Return the records for all segments that one position has had."""
         result = Assignment()
         used: list[SegmentRecord] = []
-        for segment in sorted(segments, key=serial_of):
-            if self.is_pending(segment):
+        segments = sorted(segments, key=serial_of)
+        # A restore from a backup fills the oldest segment that is not freed. Its segments also matter while they are
+        # empty, because they record which blocks were discarded. So a failed allocation must neither win nor be held.
+        failed = self._find_failed_allocations(segments) if self._entry.pending_restore else []
+        for segment in segments:
+            if segment in failed:
+                result.records.append(segment.as_freed())
+            elif self.is_pending(segment):
                 # The repeated rollback stores a record with the same chunk IDs, unless the volume has been purged.
                 if self._entry.status == DELETING:
                     result.records.append(segment.as_freed())
@@ -84,6 +90,18 @@ class SegmentAssigner:
             self._choose_among(sorted(rivals, key=self._last_allocation), result)
         return result
 
+    def _find_failed_allocations(self, segments: list[SegmentRecord]) -> list[SegmentRecord]:
+        """Return the segments, given oldest first, that have no known data and whose allocation was repeated."""
+
+        def users_of(segment: SegmentRecord) -> tuple[bool, list[int]]:
+            return self._is_current(segment), self._snapshots.including(serial_of(segment))
+
+        return [
+            older
+            for older, newer in pairwise(each for each in segments if not self.is_pending(each))
+            if not self._traces.has_data.get(older.first_chunk) and users_of(older) == users_of(newer)
+        ]
+
     def _choose_among(self, rivals: list[SegmentRecord], result: Assignment) -> None:
         """Add the records of rivals, which are given oldest first, to `result`."""
         with_data = [each for each in rivals if self._may_have_data(each)]
@@ -92,13 +110,9 @@ class SegmentAssigner:
         # place.
         if any(self._traces.has_data.get(each.first_chunk) for each in rivals):
             with_data = [each for each in with_data if each.first_chunk in self._traces.has_data]
-        # The newest with data wins, and the others with data are normally held. If all are empty, the newest wins.
+        # The newest with data wins, and the others with data are held. If all are empty, only the newest is kept.
         kept = with_data or [rivals[-1]]
         winner = kept[-1]
-        # A restore from a backup fills the oldest segment that is not freed, which must not be a loser.
-        restore = self._entry.pending_restore
-        if restore is not None and restore.covers(winner.index):
-            kept = [winner]
 
         result.records += [each.as_freed() for each in rivals if each not in kept]
         result.records += [self._hold_loser(loser, successor) for loser, successor in pairwise(kept)]

@@ -289,6 +289,8 @@ class Tables:
         # `sn`, the snapshot number, is 0 unless the volume is a clone or has had a snapshot.
         if record.sn:
             self.layered.add(record.id)
+        # After a restore of the metadata, even a volume that has never had a snapshot can have held segments.
+        if record.sn or record.id in self.held:
             self.changed_layered.add(record.id)
         if record.needs_repair or record.rescued_ms:
             self.rescued_volumes.add(record.id)
