@@ -525,15 +525,18 @@ def test_rollback_of_a_volume_that_is_being_restored_is_repeated(monkeypatch: py
     run(scenario)
 
 
+@pytest.mark.parametrize(("rollbacks", "loses_metadata"), [(1, False), (2, True)])
 def test_restore_fills_what_a_rollback_reads_if_the_survivor_missed_its_flattening(
-    monkeypatch: pytest.MonkeyPatch,
+    rollbacks: int, loses_metadata: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(site: Rescuer) -> None:
         service = await BackupService.start(site)
         copying = Gate(monkeypatch, RestoreWriter, "list_unrestored")
         task = await take_snapshot_during_restore(site, service, copying)
-        await site.rollback("/restored@good")
-        await site.settle()
+        metadata = site.back_up_metadata()
+        for _ in range(rollbacks):
+            await site.rollback("/restored@good")
+            await site.settle()
         reporting = Gate(monkeypatch, instant_restore, "_send")
 
         async def missed() -> None:
@@ -542,6 +545,8 @@ def test_restore_fills_what_a_rollback_reads_if_the_survivor_missed_its_flatteni
             await site.delete("/restored@good")
             await site.settle()
             await asyncio.sleep(10)
+            if loses_metadata:
+                await site.restore_metadata(metadata)
 
         await site.rescue_after(missed)
         reporting.opened.set()

@@ -91,7 +91,10 @@ class SegmentAssigner:
         return result
 
     def _find_failed_allocations(self, segments: list[SegmentRecord]) -> list[SegmentRecord]:
-        """Return the segments, given oldest first, that have no known data and whose allocation was repeated."""
+        """Return the segments, given oldest first, that seem to have lost data but whose allocation was repeated.
+
+        Intact ones are left out, because a segment that two rollbacks have replaced looks the same once it is retired.
+        """
 
         def users_of(segment: SegmentRecord) -> tuple[bool, list[int]]:
             return self._is_current(segment), self._snapshots.including(serial_of(segment))
@@ -99,7 +102,9 @@ class SegmentAssigner:
         return [
             older
             for older, newer in pairwise(each for each in segments if not self.is_pending(each))
-            if not self._traces.has_data.get(older.first_chunk) and users_of(older) == users_of(newer)
+            if self._is_in_lost_copyset(older)
+            and not self._traces.has_data.get(older.first_chunk)
+            and users_of(older) == users_of(newer)
         ]
 
     def _choose_among(self, rivals: list[SegmentRecord], result: Assignment) -> None:
@@ -151,9 +156,11 @@ class SegmentAssigner:
 
     def _may_have_data(self, segment: SegmentRecord) -> bool:
         """Return whether a segment has data, or may have had some in a lost copyset."""
-        return self._traces.has_data.get(segment.first_chunk) or any(
-            (segment.pool, copyset) in self._lost for copyset in set(segment.copyset_ids())
-        )
+        return self._traces.has_data.get(segment.first_chunk) or self._is_in_lost_copyset(segment)
+
+    def _is_in_lost_copyset(self, segment: SegmentRecord) -> bool:
+        """Return whether at least one chunk of a segment is in a lost copyset."""
+        return any((segment.pool, copyset) in self._lost for copyset in set(segment.copyset_ids()))
 
     def _death_of(self, segment: SegmentRecord) -> int:
         """Return the snapshot number just after the last snapshot that includes a segment, or `born` if none does."""
