@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
+from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD_SECONDS
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
 from tests.simulation.fs.kernel import Handle, Kernel, Seen, decode_attributes, decode_listing, page_span
@@ -61,6 +62,8 @@ class CachingKernel(Kernel):
 
     Attributes:
         wake_delays: The seconds that a thread may take to run again after its reply was written.
+        may_be_stale_until: The simulated time until which the cache may have a late reply that the leader does not
+            know of, because the data process ended before it could report that. ADR 11 allows this.
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class CachingKernel(Kernel):
         if not can_expire_names:
             self._offered &= ~int(abi.Init.HAS_EXPIRE_ONLY)
         self.wake_delays = wake_delays
+        self.may_be_stale_until = 0.0
         self._request = self._request_and_cache
         self._now = process.monotonic
         self._names: dict[tuple[int, bytes], _Name] = {}
@@ -186,7 +190,10 @@ class CachingKernel(Kernel):
         try:
             reply = await device.request(opcode, node, body, gid, thread)
             if delay := self._process.rng.choice(self.wake_delays):
+                sender = self._process.loop
                 await asyncio.sleep(delay)
+                if delay > HOLD_SECONDS - CACHE_SECONDS and not (sender and sender.alive):
+                    self.may_be_stale_until = self._process.world.scheduler.time + CACHE_SECONDS
             return reply
         finally:
             device.runnable.discard(thread)

@@ -427,7 +427,7 @@ class CoherenceWorkload(Workload):
             if not (is_changing and call.error in (errno.ENOENT, errno.ESTALE)) and not history.excused(call):
                 self._suspect(subject, call, "a look fails")
             return
-        if returned is not None and call.result < returned.result:
+        if returned is not None and call.result < returned.result and call.time >= kernel_of(node).may_be_stale_until:
             self._suspect(subject, call, f"a call does not see a change that had returned ({returned})")
 
     def _suspect(self, subject: Subject, call: Call, what: str) -> None:
