@@ -402,7 +402,7 @@ async def discard_first_block(admin: Administrator) -> str:
 
 
 async def replace_first_segment(admin: Administrator) -> str:
-    """Leave the segment to neither the volume nor a snapshot."""
+    """Roll /new back, flatten it and delete its snapshot, so that nothing uses its first segment any more."""
     await admin.snapshot("/new@s")
     await admin.rollback("/new@s")
     # After this discard, the flattening needs nothing from the backup.

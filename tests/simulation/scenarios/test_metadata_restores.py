@@ -69,7 +69,10 @@ def destroyed(*keys: tuple[int, int]) -> Iterator[None]:
 
 @contextmanager
 def failed_allocation(admin: Administrator, *, unrestored: bool = False) -> Iterator[CopysetKey]:
-    """Fail the first allocation of this kind after the copysets have made it. Yield one that no later segment uses."""
+    """Make the next allocation of a segment fail after its chunks were created, and yield a copyset that only it uses.
+
+    With `unrestored`, the allocation that fails is the next one for a restore from a backup.
+    """
     shared, other = sorted(admin.tables.copysets)[:2]
     announce = ChunkAllocations.announce
     has_failed = False
