@@ -26,15 +26,7 @@ from curve_kube.objects.storage import PersistentVolume
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import (
-    Cancelled,
-    Corruption,
-    CurveError,
-    FailedPrecondition,
-    Fenced,
-    InUse,
-    PermissionDenied,
-)
+from curve_storage.errors import Cancelled, Corruption, CurveError, FailedPrecondition, Fenced, InUse, PermissionDenied
 from curve_storage.mds.api import restore_service
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.instant_restores import SILENCE_SECONDS
@@ -394,7 +386,7 @@ async def write_first_block(admin: Administrator) -> str:
 
 
 async def discard_first_block(admin: Administrator) -> str:
-    """Leave the segment without data, so that it looks like the failed allocation."""
+    """Discard the first block of /new, which changes its segment but leaves it as empty as a failed allocation."""
     volume = await admin.open("/new")
     await volume.discard(0, BLOCK_SIZE)
     await volume.close()

@@ -91,9 +91,11 @@ class SegmentAssigner:
         return result
 
     def _find_failed_allocations(self, segments: list[SegmentRecord]) -> list[SegmentRecord]:
-        """Return the segments, given oldest first, that seem to have lost data but whose allocation was repeated.
+        """Return the segments that are left from failed allocations and have chunks in a lost copyset.
 
-        Intact ones are left out, because a segment that two rollbacks have replaced looks the same once it is retired.
+        `segments` are those of one position, oldest first. An allocation has failed if its segment has no known data,
+        and the next one belongs to the same volume and snapshots. Segments outside lost copysets are not returned,
+        because a real one looks the same after two rollbacks and its retirement.
         """
 
         def users_of(segment: SegmentRecord) -> tuple[bool, list[int]]:

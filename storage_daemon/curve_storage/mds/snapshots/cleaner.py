@@ -12,8 +12,8 @@ The work on one volume has these steps, each of which can enable the next:
 
 A permanently deleted volume that nothing needs any more is *removable*, and is left to the garbage collector.
 
-`tables.changed_layered` is the work list. The tables add a clone or a volume that has had snapshots whenever its
-records change, or those of one of its clones. The cleaner removes it when nothing is left to do.
+`tables.changed_layered` is the work list. The tables add a clone, or a volume that has had snapshots or has held
+segments, whenever its records change, or those of one of its clones. The cleaner removes it when nothing is left to do.
 """
 
 from curve_storage.aio.pacing import batches
