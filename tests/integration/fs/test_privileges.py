@@ -1,5 +1,6 @@
 """Test that setuid, setgid and file capabilities are cleared in the same cases as on a local file system."""
 
+import errno
 import fcntl
 import itertools
 import os
@@ -12,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fs.test_posix import NOBODY, as_user, opened
+from tests.integration.fs.random_compare import acl
+from tests.integration.fs.test_posix import NOBODY, as_user, opened, refused
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -78,6 +80,57 @@ def test_chown_by_non_owner_does_not_clear_setuid_of_open_file(here: Path) -> No
         with as_user(NOBODY), suppress(PermissionError):
             os.chown(here / "program", -1, -1)
         assert stat.S_IMODE(os.fstat(file).st_mode) == 0o4755
+
+
+CALLS_OF_OWNER: dict[str, Callable[[Path], None]] = {
+    "chmod": lambda path: os.chmod(path, 0o700),
+    "chown": lambda path: os.chown(path, NOBODY, NOBODY),
+    "utime": lambda path: os.utime(path, (1, 1)),
+    "setfacl": lambda path: os.setxattr(path, "system.posix_acl_access", acl(7)),
+}
+
+
+@pytest.mark.parametrize("call", CALLS_OF_OWNER)
+@pytest.mark.parametrize("create", [Path.touch, Path.mkdir])
+def test_only_the_owner_just_set_by_another_mount_may_change_attributes(
+    here: Path, there: Path, create: Callable[[Path], None], call: str
+) -> None:
+    create(here / "it")
+    (there / "it").stat()
+    os.chown(here / "it", NOBODY, NOBODY)
+    with as_user(NOBODY):
+        CALLS_OF_OWNER[call](there / "it")
+    os.chown(here / "it", 0, 0)
+    with as_user(NOBODY), refused(errno.EPERM):
+        CALLS_OF_OWNER[call](there / "it")
+
+
+def test_sticky_directory_protects_a_file_that_another_mount_has_just_given_away(here: Path, there: Path) -> None:
+    here.chmod(0o1777)
+    with as_user(NOBODY):
+        (there / "file").touch()
+    os.chown(here / "file", 0, 0)
+    with as_user(NOBODY), refused(errno.EPERM):
+        (there / "file").unlink()
+
+
+def test_chmod_keeps_setgid_for_the_group_just_set_by_another_mount(here: Path, there: Path) -> None:
+    (here / "program").touch()
+    os.chown(here / "program", NOBODY, 0)
+    (there / "program").stat()
+    os.chown(here / "program", -1, NOBODY)
+    with as_user(NOBODY):
+        (there / "program").chmod(0o2755)
+    assert stat.S_IMODE((here / "program").stat().st_mode) == 0o2755
+
+
+def test_sticky_bit_just_set_by_another_mount_protects_extended_attributes(here: Path, there: Path) -> None:
+    (here / "directory").mkdir()
+    (here / "directory").chmod(0o777)
+    (there / "directory").stat()
+    (here / "directory").chmod(0o1777)
+    with as_user(NOBODY), refused(errno.EPERM):
+        os.setxattr(there / "directory", "user.name", b"value")
 
 
 @pytest.mark.parametrize("change", ["write", "truncate", "allocate"])

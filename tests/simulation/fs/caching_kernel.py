@@ -6,6 +6,7 @@ The model follows fs/fuse in what matters for coherence:
   then.
 - An invalidation of attributes also voids the replies to LOOKUP, GETATTR and READDIRPLUS that are in progress, but only
   if the kernel already has the inode.
+- A check of ownership, as in chmod(2), uses the attributes even if they have expired or have been invalidated.
 - An invalidation of a name waits for the lock of its directory, and blocks the thread that sends it meanwhile.
 - The first lookup of a name holds that lock. The revalidation of an expired name does not.
 - A rename moves a name together with its timeout.
@@ -126,6 +127,10 @@ class CachingKernel(Kernel):
             self._process.world.counts["cached attributes"] += 1
             return cached.seen
         return await self.stat(node)
+
+    def last_attributes(self, node: int) -> Seen:
+        """Return the attributes that a check of ownership uses."""
+        return self._attributes[node].seen
 
     def store(self, handle: Handle, offset: int, page: bytes) -> None:
         """Change a page through a mapping, of which the mount does not learn."""

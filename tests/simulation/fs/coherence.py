@@ -9,6 +9,7 @@ import errno
 import fcntl
 import itertools
 import os
+import stat
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
@@ -72,6 +73,32 @@ class Owner(Subject):
     async def change(self, kernel: CachingKernel, number: int) -> int:
         await kernel.chgrp(await kernel.resolve(self.directory, _NAME), number)
         return number
+
+
+class CheckedOwner(Owner):
+    """chgrp changes a file, whose ownership the kernel then checks without asking for its attributes.
+
+    It is not one of SUBJECTS, because the kernel can discard the attributes of a lookup that overlaps the change. The
+    page on POSIX compatibility lists that limit.
+    """
+
+    async def look(self, kernel: CachingKernel) -> int:
+        return kernel.last_attributes(await kernel.resolve(self.directory, _NAME)).tag
+
+
+class Permissions(Subject):
+    """chmod changes a file, which invalidates its attributes but not its name."""
+
+    async def prepare(self, kernel: CachingKernel) -> None:
+        await kernel.chmod(await kernel.stat(await self._create(kernel, _NAME, 0)), 0)
+
+    async def change(self, kernel: CachingKernel, number: int) -> int:
+        version = len(self.changes)
+        await kernel.chmod(kernel.last_attributes(await kernel.resolve(self.directory, _NAME)), version)
+        return version
+
+    async def look(self, kernel: CachingKernel) -> int:
+        return stat.S_IMODE((await kernel.cached_stat(await kernel.resolve(self.directory, _NAME))).mode)
 
 
 class DirectoryOwner(Subject):
@@ -304,7 +331,7 @@ class Mapped(Unflushed):
 
 
 CONTENT_SUBJECTS = (Content, Unflushed, UnflushedSize, KeptOpen, Mapped)
-SUBJECTS = (Owner, DirectoryOwner, Size, Links, Replaced, Recreated, Xattr, Rotated, Listed)
+SUBJECTS = (Owner, Permissions, DirectoryOwner, Size, Links, Replaced, Recreated, Xattr, Rotated, Listed)
 
 
 def kernel_of(node: FileNode) -> CachingKernel:

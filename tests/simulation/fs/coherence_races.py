@@ -9,9 +9,10 @@ from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from tests.simulation.fs.caching_kernel import CachingKernel
 from tests.simulation.fs.coherence import (
     SUBJECTS,
+    CheckedOwner,
     CoherenceWorkload,
     DirectoryOwner,
-    Owner,
+    Permissions,
     Recreated,
     Replaced,
     Subject,
@@ -48,22 +49,22 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         network.jitter, network.duplicates = usual
 
     async def _run_scenarios(self) -> None:
-        await self._run("every kind of change", self._plain, *SUBJECTS)
-        await self._run("a slow thread", self._slow_thread, Owner, Recreated)
+        await self._run("every kind of change", self._plain, *SUBJECTS, CheckedOwner)
+        await self._run("a slow thread", self._slow_thread, Permissions, CheckedOwner, Recreated)
         for scenario in (self._slow_thread_and_new_leader, self._slow_thread_elsewhere):
-            await self._run(scenario.__name__, scenario, Owner)
+            await self._run(scenario.__name__, scenario, Permissions)
         await self._run("a listing without extended attributes", self._listed, Xattr)
         for scenario in (
             self._frozen_reader, self._new_leader, self._retried_command, self._slow_reply, self._new_data_process,
             self._locked_directory, self._released_read_lease, self._expired_read_lease,
         ):  # fmt: skip
-            await self._run(scenario.__name__, scenario, Owner, Replaced)
+            await self._run(scenario.__name__, scenario, Permissions, CheckedOwner, Replaced)
         for scenario in (self._new_write_lease, self._released_write_lease, self._expired_write_lease):
             await self._run(scenario.__name__, scenario, DirectoryOwner, Replaced)
         await self._run("a crash with a read lease", self._crash_with_read_lease, Replaced)
         await self._run("a crash with a write lease", self._crash_with_write_lease, Replaced)
-        await self._run("two changes", self._overlapping_changes, Owner)
-        await self._run("a dead mount", self._dead_reader, Owner)
+        await self._run("two changes", self._overlapping_changes, Permissions)
+        await self._run("a dead mount", self._dead_reader, Permissions)
 
     async def _run(self, name: str, scenario: Callable[[Subject], Awaitable[None]], *kinds: type[Subject]) -> None:
         for kind in kinds:
@@ -213,7 +214,7 @@ class CoherenceRaceWorkload(CoherenceWorkload):
 
     async def _slow_thread_elsewhere(self, subject: Subject) -> None:
         """One poll brings two invalidations. Only one of them has to wait for a thread."""
-        other = await self.add(Owner, self.writer)
+        other = await self.add(Permissions, self.writer)
         await self.look(subject, self.reader)
         await self.reader.kernel.stat(subject.directory)
         looking = await self._look_slowly(other, 2 * MAX_DELAY)

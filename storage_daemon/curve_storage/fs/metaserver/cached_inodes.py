@@ -1,7 +1,7 @@
 """Track which inodes the kernel of one mount may have cached, to tell whether a change makes that cache stale.
 
 The kernel caches an inode's *attributes* and the *names* that lead to it separately. Every change invalidates the
-attributes, but only some, such as a rename, invalidate the names.
+attributes, but only some, such as a rename or a change of the owner, invalidate the names.
 
 A mount *holds* an inode while its kernel may have it cached. The record may contain too much, which only costs a
 needless invalidation, but never too little. Times are monotonic.

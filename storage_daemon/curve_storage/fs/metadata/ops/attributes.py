@@ -29,6 +29,7 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
     Replies with EINPROGRESS if a large truncation is incomplete, and the client must repeat the command.
     """
     inode = partition.inode(request.ino)
+    ownership = _ownership(inode)
     partition.mark_changed(inode, request.time)
     if request.size is not None:
         inode.mtime = request.time
@@ -46,7 +47,20 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
     inode.gid = inode.gid if request.gid is None else request.gid
     inode.atime = inode.atime if request.atime is None else request.atime
     inode.mtime = inode.mtime if request.mtime is None else request.mtime
+    if _ownership(inode) != ownership:
+        # Invalidating the attributes is not enough here. Without a cached name, another mount's kernel must look the
+        # inode up before it uses it, and gets the new attributes in the reply.
+        partition.stale_names.add(inode.ino)
     return InodeReply(inode=inode)
+
+
+def _ownership(inode: Inode) -> tuple[int, int, int]:
+    """Return the owner, the group and the special mode bits, which Linux uses even if its copy has been invalidated.
+
+    It does so to decide who may call chmod(2), chown(2), utimensat(2) or link(2), set an ACL, or remove a name from a
+    sticky directory.
+    """
+    return inode.uid, inode.gid, inode.mode & (stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX)
 
 
 def get_xattr(partition: Partition, inode: Inode, name: bytes) -> bytes | None:
