@@ -133,6 +133,23 @@ def test_sticky_bit_just_set_by_another_mount_protects_extended_attributes(here:
         os.setxattr(there / "directory", "user.name", b"value")
 
 
+@pytest.mark.skipif(Path("/proc/sys/fs/protected_hardlinks").read_text() != "1\n", reason="needs protected_hardlinks")
+@pytest.mark.parametrize("call", ["chmod", "setfacl"])
+def test_setgid_program_just_made_executable_by_another_mount_cannot_be_linked(
+    here: Path, there: Path, call: str
+) -> None:
+    here.chmod(0o777)
+    (here / "program").touch()
+    (here / "program").chmod(0o2666)
+    (there / "program").stat()
+    if call == "chmod":
+        (here / "program").chmod(0o2676)
+    else:
+        os.setxattr(here / "program", "system.posix_acl_access", acl(7))
+    with as_user(NOBODY), refused(errno.EPERM):
+        os.link(there / "program", there / "link")
+
+
 @pytest.mark.parametrize("change", ["write", "truncate", "allocate"])
 def test_modification_clears_capabilities_just_set_by_another_mount(here: Path, there: Path, change: str) -> None:
     (here / "program").write_bytes(b"program")

@@ -78,8 +78,8 @@ class Owner(Subject):
 class CheckedOwner(Owner):
     """chgrp changes a file, whose ownership the kernel then checks without asking for its attributes.
 
-    It is not one of SUBJECTS, because the kernel can discard the attributes of a lookup that overlaps the change. The
-    page on POSIX compatibility lists that limit.
+    Only the scripted races use it, because the kernel discards the attributes of a lookup that overlaps the next
+    change. The page on POSIX compatibility lists that limit.
     """
 
     async def look(self, kernel: CachingKernel) -> int:
@@ -93,7 +93,9 @@ class Permissions(Subject):
         await kernel.chmod(await kernel.stat(await self._create(kernel, _NAME, 0)), 0)
 
     async def change(self, kernel: CachingKernel, number: int) -> int:
+        # `number` would soon exceed the permission bits.
         version = len(self.changes)
+        assert version <= 0o777
         await kernel.chmod(kernel.last_attributes(await kernel.resolve(self.directory, _NAME)), version)
         return version
 

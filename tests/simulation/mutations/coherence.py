@@ -15,7 +15,7 @@ from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.client.page_cache import PageCache
 from curve_storage.fs.client.read_cache import inodes
 from curve_storage.fs.metadata.commands import CommandOutcome
-from curve_storage.fs.metadata.ops import attributes, delegations
+from curve_storage.fs.metadata.ops import delegations
 from curve_storage.fs.metaserver import cache_holders, service, state_machine
 from curve_storage.fs.metaserver.cache_holders import CacheHolders
 from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
@@ -81,7 +81,7 @@ def new_leases_do_not_expire_names(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Other mounts keep the names of an inode whose owner changes", FILES, _RACES)
 def new_owners_do_not_expire_names(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(attributes, "_ownership", lambda _: None)
+    patch.setattr(Inode, "ownership", (0, 0, 0))
 
 
 @mutation("The kernel's timeout is not shortened by the duration of the request", FILES, _RACES)

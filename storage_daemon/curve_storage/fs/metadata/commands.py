@@ -64,7 +64,7 @@ class CommandOutcome(NamedTuple):
         result: The encoded reply, or the error that the client gets instead.
         changes: The new value of each changed key, or None if the key is deleted.
         ranges: Key ranges to delete before the changes are applied.
-        stale_names: The inodes whose names other mounts must stop caching.
+        stale_names: The inodes that other mounts must look up again.
         ended_leases: The quota directories in which the command has ended a lease.
         is_duplicate: Whether the result is the cached reply to an earlier attempt.
         is_leased: Whether the command is a batch of a live write lease. No other mount has cached its inodes, so the

@@ -125,7 +125,8 @@ class Partition:
     Attributes:
         keys: The keys that the request has changed, with their prefix.
         inodes: The inodes that the request has changed.
-        stale_names: The inodes whose names other mounts must stop caching.
+        stale_names: The inodes that other mounts must look up again, because the request has renamed, removed or leased
+            them, or has changed their `ownership`.
         ended_leases: The quota directories in which the request has ended a lease.
         space_changes: What the request adds to the space usage, by quota directory.
         removes_xattrs: Whether the request has removed an extended attribute. See `_count_space`.

@@ -164,7 +164,7 @@ class InvalidationPoller:
         """Start the work for a reply. Return each task with the set of the inodes that it has yet to finish."""
         started = {}
         if reply.number:
-            # `attributes` are the changed inodes, and `names` those whose cached names may no longer be valid.
+            # `attributes` are the changed inodes, and `names` those whose names must be looked up again.
             remaining = {*reply.attributes, *reply.names}
             started[self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))] = remaining
         to_revalidate = {ino for ino in reply.attributes if self._files.has_kernel and ino in self._files.files}

@@ -51,6 +51,8 @@ class _SentInode:
         had_xattrs: It has been seen with extended attributes. This is never cleared, because replies can arrive out of
             order, and overlooking an ACL would make the kernel check only the mode and perhaps grant too much.
         uncached_replies: The number of GETATTR replies that are still not to be cached.
+        ownership: The last `Inode.ownership`, or None if no attributes have been sent.
+        uncached_names_until: Until when its names are not cached, because another mount has changed its ownership.
     """
 
     def __init__(self) -> None:
@@ -58,6 +60,8 @@ class _SentInode:
         self.used_at = self.cached_until = self.no_xattrs_until = _NEVER
         self.had_xattrs = False
         self.uncached_replies = 0
+        self.ownership: tuple[int, int, int] | None = None
+        self.uncached_names_until = _NEVER
 
     @property
     def was_cacheable(self) -> bool:
@@ -153,6 +157,12 @@ class KernelCache:
         timeout = 0.0 if is_delegated else self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
+        # The kernel discards the attributes of a reply that overlaps an invalidation or another reply. It would still
+        # cache the name, and so keep the old owner. Let it look the inode up before each use for a while instead.
+        ownership = inode.ownership
+        if sent.ownership is not None and sent.ownership != ownership:
+            sent.uncached_names_until = now + HOLD_SECONDS
+        sent.ownership = ownership
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
             sent.cached_until = now + HOLD_SECONDS
@@ -192,6 +202,10 @@ class KernelCache:
         sent = self._inodes.get(ino)
         return sent is not None and not sent.had_xattrs and self._now() < sent.no_xattrs_until
 
+    def on_attributes_set(self, inode: Inode) -> None:
+        """Record the result of this mount's SETATTR, which the kernel never discards, before `cache_attributes`."""
+        self._track(inode.ino, self._now()).ownership = inode.ownership
+
     def on_xattr_set(self, ino: int) -> None:
         """Record that this mount has set an extended attribute, which replies in flight may not show yet."""
         self._track(ino, self._now()).had_xattrs = True
@@ -210,9 +224,15 @@ class KernelCache:
                 self._with_acl.popitem(last=False)
 
     def cache_name(self, parent: int, name: bytes, ino: int, reply: KernelReply) -> float:
-        """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
+        """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it.
+
+        Call `cache_attributes` first, because it detects a change of the inode's ownership.
+        """
         now = self._now()
-        timeout = self._timeout(reply, now) if self.names.may_cache(parent, name, ino, now) else 0.0
+        sent = self._inodes.get(ino)
+        has_new_ownership = sent is not None and now < sent.uncached_names_until
+        may_cache = not has_new_ownership and self.names.may_cache(parent, name, ino, now)
+        timeout = self._timeout(reply, now) if may_cache else 0.0
         if timeout:
             # Invalidating a name may have to wait until its record ends, so that ends as early as is safe. The record
             # of attributes simply ends HOLD_SECONDS from now, because nothing waits for it.

@@ -32,8 +32,8 @@ class MetadataReplies:
         self._statistics.on_sent(inode)
         if inode.is_directory:
             self._moved.parents[inode.ino] = parent
-        name_timeout = self._cache.cache_name(parent, name, inode.ino, caching)
         attributes_timeout = self._cache.cache_attributes(inode, caching)
+        name_timeout = self._cache.cache_name(parent, name, inode.ino, caching)
         return replies.entry(self._files.with_mapped_data(inode), name_timeout, attributes_timeout)
 
     def attributes(self, inode: Inode, caching: KernelReply, *, is_getattr: bool) -> bytes:
@@ -42,5 +42,7 @@ class MetadataReplies:
         # The kernel may have this directory under a former parent. Its next GETATTR is the chance to correct that.
         if inode.is_directory and self._moved.may_have_moved(inode):
             caching.is_cacheable = False
+        if not is_getattr:
+            self._cache.on_attributes_set(inode)
         timeout = self._cache.cache_attributes(inode, caching, is_getattr=is_getattr)
         return replies.attributes(self._files.with_mapped_data(inode), timeout)

@@ -25,6 +25,8 @@ from msgspec import Meta
 
 from curve_storage.units import KiB, MiB
 
+_SPECIAL_MODE_BITS: Final = stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX
+
 # ---- Inode numbers
 
 ROOT_INO: Final = 1
@@ -377,6 +379,19 @@ class Inode(msgspec.Struct, array_like=True):
         if self.is_directory:
             return self.mode
         return self.mode & ~stat.S_ISUID & ~(stat.S_ISGID if self.mode & stat.S_IXGRP else 0)
+
+    @property
+    def ownership(self) -> tuple[int, int, int]:
+        """The attributes that Linux takes from its cache even after they have been invalidated.
+
+        A command that changes them must invalidate the inode's names too, so that the reply to the next lookup replaces
+        them. Linux uses them as follows:
+
+        - The owner decides who may change attributes and ACLs, and who may remove the inode from a sticky directory.
+        - The group decides whether chmod(2) keeps the setgid bit.
+        - A mode with a special bit decides who may link a program, and who may set a directory's extended attributes.
+        """
+        return self.uid, self.gid, self.mode if self.mode & _SPECIAL_MODE_BITS else 0
 
     @property
     def used_bytes(self) -> int:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.clock import ManualClock
 from curve_storage.fs.mount.cached_names import UNCACHED_NAMES_SECONDS
@@ -102,6 +103,19 @@ async def test_timeouts_count_from_the_start_of_the_request(mount: Mount) -> Non
     )
     mount.clock.advance(0.75)
     assert mount.cache.cache_attributes(inode(), since) == 0
+
+
+async def test_names_are_not_cached_just_after_another_mount_has_changed_the_owner(mount: Mount) -> None:
+    mount.cache.cache_attributes(replace(inode(), uid=1000), mount.begin())
+    assert (mount.look_up(), mount.look_up()) == (0, 0)
+    mount.clock.advance(HOLD_SECONDS)
+    assert mount.look_up() == CACHE_SECONDS
+
+
+async def test_names_stay_cached_after_this_mount_has_changed_the_owner(mount: Mount) -> None:
+    mount.cache.cache_attributes(replace(inode(), uid=1000), mount.begin())
+    mount.cache.on_attributes_set(inode())
+    assert mount.look_up() == CACHE_SECONDS
 
 
 async def test_reply_to_a_resent_request_or_an_invisible_thread_is_not_cached(mount: Mount) -> None:

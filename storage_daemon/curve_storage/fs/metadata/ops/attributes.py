@@ -29,7 +29,7 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
     Replies with EINPROGRESS if a large truncation is incomplete, and the client must repeat the command.
     """
     inode = partition.inode(request.ino)
-    ownership = _ownership(inode)
+    ownership = inode.ownership
     partition.mark_changed(inode, request.time)
     if request.size is not None:
         inode.mtime = request.time
@@ -47,20 +47,9 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
     inode.gid = inode.gid if request.gid is None else request.gid
     inode.atime = inode.atime if request.atime is None else request.atime
     inode.mtime = inode.mtime if request.mtime is None else request.mtime
-    if _ownership(inode) != ownership:
-        # Invalidating the attributes is not enough here. Without a cached name, another mount's kernel must look the
-        # inode up before it uses it, and gets the new attributes in the reply.
+    if inode.ownership != ownership:
         partition.stale_names.add(inode.ino)
     return InodeReply(inode=inode)
-
-
-def _ownership(inode: Inode) -> tuple[int, int, int]:
-    """Return the owner, the group and the special mode bits, which Linux uses even if its copy has been invalidated.
-
-    It does so to decide who may call chmod(2), chown(2), utimensat(2) or link(2), set an ACL, or remove a name from a
-    sticky directory.
-    """
-    return inode.uid, inode.gid, inode.mode & (stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX)
 
 
 def get_xattr(partition: Partition, inode: Inode, name: bytes) -> bytes | None:
@@ -93,7 +82,10 @@ def set_xattr(partition: Partition, request: SetXattr) -> InodeReply:
     exists = get_xattr(partition, inode, name) is not None
     # As in Linux, an access control list (ACL) ignores the flags, and removing one that is absent succeeds.
     if name in (acl.ACCESS, acl.DEFAULT):
+        ownership = inode.ownership
         value = _apply_acl(inode, name, value, request.drop_setgid)
+        if inode.ownership != ownership:
+            partition.stale_names.add(inode.ino)
     elif exists and request.flags & os.XATTR_CREATE:
         fail(errno.EEXIST)
     elif not exists and (value is None or request.flags & os.XATTR_REPLACE):

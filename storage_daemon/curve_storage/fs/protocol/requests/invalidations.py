@@ -31,7 +31,7 @@ class InvalidationsReply(Reply):
 
     Attributes:
         attributes: The inodes whose attributes have changed.
-        names: The inodes whose cached names may no longer be valid.
+        names: The inodes whose names must be looked up again.
         term, number: What the mount sends in its next poll to acknowledge this reply. `number` is 0 if it is empty.
         open_list: The number that the leader has given to the mount's list of open files, or 0 if it has no such list.
         has_gap: Whether the mount may have missed a change of an open file since its previous poll.
