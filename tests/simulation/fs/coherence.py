@@ -76,11 +76,7 @@ class Owner(Subject):
 
 
 class CheckedOwner(Owner):
-    """chgrp changes a file, whose ownership the kernel then checks without asking for its attributes.
-
-    Only the scripted races use it, because the kernel discards the attributes of a lookup that overlaps the next
-    change. The page on POSIX compatibility lists that limit.
-    """
+    """chgrp changes a file, whose ownership the kernel then checks without asking for its attributes."""
 
     async def look(self, kernel: CachingKernel) -> int:
         return kernel.last_attributes(await kernel.resolve(self.directory, _NAME)).tag

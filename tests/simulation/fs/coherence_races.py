@@ -49,8 +49,8 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         network.jitter, network.duplicates = usual
 
     async def _run_scenarios(self) -> None:
-        await self._run("every kind of change", self._plain, *SUBJECTS, CheckedOwner)
-        await self._run("a slow thread", self._slow_thread, Permissions, CheckedOwner, Recreated)
+        await self._run("every kind of change", self._plain, *SUBJECTS)
+        await self._run("a slow thread", self._slow_thread, Permissions, Recreated)
         for scenario in (self._slow_thread_and_new_leader, self._slow_thread_elsewhere):
             await self._run(scenario.__name__, scenario, Permissions)
         await self._run("a listing without extended attributes", self._listed, Xattr)
@@ -58,7 +58,11 @@ class CoherenceRaceWorkload(CoherenceWorkload):
             self._frozen_reader, self._new_leader, self._retried_command, self._slow_reply, self._new_data_process,
             self._locked_directory, self._released_read_lease, self._expired_read_lease,
         ):  # fmt: skip
-            await self._run(scenario.__name__, scenario, Permissions, CheckedOwner, Replaced)
+            await self._run(scenario.__name__, scenario, Permissions, Replaced)
+        # The kernel discards the attributes of a lookup that overlaps an invalidation. The page on POSIX compatibility
+        # lists that limit, so these are only the scenarios in which the invalidation arrives before the change returns.
+        for scenario in (self._plain, self._slow_thread, self._locked_directory, self._released_read_lease):
+            await self._run(scenario.__name__, scenario, CheckedOwner)
         for scenario in (self._new_write_lease, self._released_write_lease, self._expired_write_lease):
             await self._run(scenario.__name__, scenario, DirectoryOwner, Replaced)
         await self._run("a crash with a read lease", self._crash_with_read_lease, Replaced)
