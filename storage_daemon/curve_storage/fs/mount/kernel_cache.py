@@ -203,7 +203,11 @@ class KernelCache:
         return sent is not None and not sent.had_xattrs and self._now() < sent.no_xattrs_until
 
     def on_attributes_set(self, inode: Inode) -> None:
-        """Record the result of this mount's SETATTR, which the kernel never discards, before `cache_attributes`."""
+        """Record an inode's ownership after this mount's SETATTR, so that its names can still be cached.
+
+        The kernel never discards the reply to SETATTR, so it needs no further lookup. Call this before
+        `cache_attributes`, which would otherwise take a new owner for another mount's change.
+        """
         self._track(inode.ino, self._now()).ownership = inode.ownership
 
     def on_xattr_set(self, ino: int) -> None:

@@ -382,10 +382,11 @@ class Inode(msgspec.Struct, array_like=True):
 
     @property
     def ownership(self) -> tuple[int, int, int]:
-        """The attributes that Linux takes from its cache even after they have been invalidated.
+        """The user ID, the group ID and the mode, which is 0 here unless it has the setuid, setgid or sticky bit.
 
-        A command that changes them must invalidate the inode's names too, so that the reply to the next lookup replaces
-        them. Linux uses them as follows:
+        Linux takes these from its cache even after they have been invalidated. A command that changes them must
+        therefore invalidate the inode's names too, so that the reply to the next lookup replaces them. Linux uses them
+        as follows:
 
         - The owner decides who may change attributes and ACLs, and who may remove the inode from a sticky directory.
         - The group decides whether chmod(2) keeps the setgid bit.
